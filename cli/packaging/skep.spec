@@ -7,6 +7,7 @@ License: Apache-2.0 AND LGPL-2.1-or-later AND MIT
 Group: System Environment/Base
 AutoReqProv: no
 Recommends: ca-certificates
+Recommends: gnupg2
 Recommends: (container-selinux if selinux-policy)
 Recommends: (policycoreutils-python-utils if selinux-policy)
 

@@ -25,6 +25,8 @@ mod traces;
 
 use std::process::ExitCode;
 
+use nix::sys::stat::{Mode, umask};
+
 fn main() -> ExitCode {
     panic::install_hook();
     if let Some(code) = skep_engine::dispatch_hidden_commands() {
@@ -34,11 +36,13 @@ fn main() -> ExitCode {
     if let Some((name, words)) = commands::oci::detect_invocation(&words) {
         return to_process_exit_code(commands::oci::main(name, words));
     }
-    if let Some(words) = commands::completion::words_to_complete(&words) {
-        return to_process_exit_code(commands::completion::print_candidates(words));
-    }
     if commands::version::is_version_only(&words) {
         return to_process_exit_code(commands::version::print_short_version().unwrap_or(1));
+    }
+    restrict_umask();
+    let settings = install::environment::apply();
+    if let Some(words) = commands::completion::words_to_complete(&words) {
+        return to_process_exit_code(settings.map_or(0, |_| commands::completion::print_candidates(words)));
     }
     let cli = match args::usage::parse_command_line(&words) {
         Ok(cli) => cli,
@@ -51,7 +55,8 @@ fn main() -> ExitCode {
             return to_process_exit_code(refusal.code);
         }
     };
-    match commands::dispatch(cli) {
+    settings.iter().flatten().for_each(|warning| eprintln!("WARNING: {warning}"));
+    match settings.and_then(|_| commands::dispatch(cli)) {
         Ok(code) => to_process_exit_code(code),
         Err(error) => {
             let failure = failure::to_printable_failure(&error);
@@ -61,6 +66,12 @@ fn main() -> ExitCode {
             to_process_exit_code(failure.code)
         }
     }
+}
+
+/// skep trusts its state files, so only their owner may write to them, whatever the caller's umask allows.
+fn restrict_umask() {
+    let others_write = Mode::S_IWGRP | Mode::S_IWOTH;
+    umask(umask(others_write) | others_write);
 }
 
 fn to_process_exit_code(code: i32) -> ExitCode {

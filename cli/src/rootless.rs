@@ -74,6 +74,15 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
     Ok(())
 }
 
+/// Refuses a run directory of another data root before the command starts or calls an agent. `system halt` resolves that conflict.
+pub(crate) fn check_run_root(command: &Command, roots: &Roots) -> Result<()> {
+    match (Requirement::for_command(command), command) {
+        (Requirement::Nothing | Requirement::Place, _) | (_, Command::System(system::Command::Halt(_))) => Ok(()),
+        (Requirement::Root, _) if !geteuid().is_root() => Ok(()),
+        _ => roots.check_run_root().map_err(|error| to_command_failure(command, error.into())),
+    }
+}
+
 /// Enters an unprivileged user's namespaces as root, if the command needs them. The process must be single-threaded,
 /// and must keep the result until it exits.
 pub(crate) fn enter_rootless_namespaces(command: &Command, roots: &Roots) -> Result<Option<Presence>> {

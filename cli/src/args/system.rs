@@ -23,8 +23,7 @@ pub(crate) enum Command {
     /// Get real time events from this host and its swarm
     Events(Events),
     /// Stop all containers until the next boot (for init systems)
-    #[command(override_usage = "[OPTIONS]")]
-    Halt,
+    Halt(Halt),
     /// Display system-wide information
     Info(Info),
     /// Install this binary with its systemd units, and prepare the host
@@ -33,6 +32,15 @@ pub(crate) enum Command {
     Prune(Prune),
     /// Stop all containers and remove skep from this host
     Uninstall(Uninstall),
+}
+
+/// `system halt`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Halt {
+    /// Also stop skep's services and remove the runtime state, so that the data root can be moved
+    #[arg(long)]
+    pub release: bool,
 }
 
 /// `system install`
@@ -45,7 +53,7 @@ pub(crate) struct Install {
     /// Also provide the docker command and /var/run/docker.sock
     #[arg(long)]
     pub docker: bool,
-    /// Do not open the swarm's ports in firewalld or ufw, now or at later upgrades
+    /// Never open the swarm's ports in firewalld or ufw on this host
     #[arg(long, env = "SKEP_NO_FIREWALL", value_parser = clap::builder::FalseyValueParser::new())]
     pub no_firewall: bool,
     /// Do not start or restart any service

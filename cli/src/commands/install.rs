@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use skep_common::human::binary_size;
 use skep_engine::VERSION;
 use skep_engine::uninstall::StoredData;
+use skep_runtime::Roots;
 
 use super::container::prune::prompt_confirmation;
 use super::swarm::agent_launch_settings;
@@ -17,7 +18,10 @@ use crate::failure;
 use crate::format::output;
 use crate::install::layout::Layout;
 use crate::install::state::State;
-use crate::install::{SETTINGS_DIRECTORY, firewall, kernel, migrate, selinux, servers, systemd, warn_if_step_failed};
+use crate::install::{
+    SETTINGS_DIRECTORY, data_root, environment, kernel, migrate, needrestart, selinux, servers, systemd,
+    warn_if_step_failed,
+};
 
 /// `system install`
 pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
@@ -29,26 +33,15 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     require_root()?;
     let layout = Layout::detect_on_host(prefix)?;
     let mut state = State::lock_and_load()?;
-    let is_upgrade = state.existed || migrate::has_earlier_installation(&node.engine().roots().root);
-    if is_upgrade {
-        // Before the traces of that installation are replaced, in case this run is killed.
-        state.save()?;
-    }
-    let mut units_moved = false;
-    if layout.is_packaged() {
-        ensure!(
-            fs::canonicalize(context::current_binary()?).ok() == fs::canonicalize(layout.binary_path()).ok(),
-            "a package of skep is installed: upgrade it with apt or dnf, or remove it first"
-        );
-        ensure!(!args.docker, "a package of skep is installed: install the package skep-docker for --docker");
-        units_moved = migrate::remove_local_installation(&layout)?;
-    } else {
-        layout.write_files(args.docker)?;
-    }
-    units_moved |= migrate::remove_old_units()?;
+    let units_moved = install_files(&layout, args)?;
     state.create_settings_template()?;
     state.record.no_firewall |= args.no_firewall;
     state.save()?;
+    let root = environment::configured_roots()?.root;
+    data_root::require_mounts(&root)?;
+    data_root::remove_purge_record()?;
+    let remedy = "exempt skep-agent in its override_rc, or it may restart all managers at once";
+    warn_if_step_failed("configure needrestart", needrestart::exempt_units().context(remedy));
     systemd::enable_units(&mut state, units_moved)?;
     if !systemd::is_systemd_running() {
         if !args.no_start {
@@ -61,19 +54,41 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
         ))?;
         return Ok(0);
     }
-    warn_if_step_failed("load kernel modules", kernel::load_modules());
-    warn_if_step_failed("apply sysctls", kernel::apply_sysctls());
-    warn_if_step_failed("update the AppArmor profile", kernel::update_apparmor_profile());
+    kernel::apply_settings();
     warn_if_step_failed("label the binary for SELinux", selinux::label_binary(&mut state, &layout.binary_path()));
-    warn_if_step_failed("open the swarm's ports", firewall::open_swarm_ports(&mut state, is_upgrade));
     warn_if_step_failed("provide /var/run/docker.sock", layout.link_docker_socket());
     systemd::reload_systemd_config()?;
-    if !args.no_start {
-        start_services(node, &mut state, &layout)?;
-        restart_outdated_servers(&layout);
+    if let Err(conflict) = node.engine().roots().check_run_root() {
+        eprintln!("WARNING: no service was started or restarted: {conflict}");
+    } else {
+        data_root::warn_of_other_roots(&root, &node.engine().roots().root);
+        warn_if_step_failed(
+            "close the unused swarm ports",
+            node.engine().close_unused_swarm_ports().map_err(Into::into),
+        );
+        if !args.no_start {
+            start_services(node, &mut state, &layout)?;
+            restart_outdated_servers(&layout);
+        }
     }
     output::print_line(format!("Installed skep {VERSION} as {}.", layout.binary_path().display()))?;
     Ok(0)
+}
+
+/// Returns whether the units of an earlier installation were in another directory.
+fn install_files(layout: &Layout, args: &Install) -> Result<bool> {
+    let mut units_moved = false;
+    if layout.is_packaged() {
+        ensure!(
+            fs::canonicalize(context::current_binary()?).ok() == fs::canonicalize(layout.binary_path()).ok(),
+            "a package of skep is installed: upgrade it with apt or dnf, or remove it first"
+        );
+        ensure!(!args.docker, "a package of skep is installed: install the package skep-docker for --docker");
+        units_moved = migrate::remove_local_installation(layout)?;
+    } else {
+        layout.write_files(args.docker)?;
+    }
+    Ok(migrate::remove_old_units()? || units_moved)
 }
 
 /// Also on a manager: the API has no part in the quorum.
@@ -116,6 +131,7 @@ fn may_be_manager(node: &Node) -> bool {
 pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> {
     require_root()?;
     let (engine, layout) = (node.engine(), Layout::detect_on_host(None)?);
+    engine.roots().check_run_root()?;
     let data = engine.stored_data();
     let summary = format_uninstall_summary(&engine.roots().root, data.as_ref(), args.purge);
     if args.force {
@@ -123,21 +139,27 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
     } else if !prompt_confirmation(&summary)? {
         bail!("nothing was changed; use --force to skip the confirmation");
     }
+    // Before the lock: a rollback runs the installer.
+    engine.cancel_upgrade_rollback()?;
     let mut state = State::lock_and_load()?;
     if args.purge && engine.is_in_swarm() {
         leave_swarm(node);
     }
-    systemd::stop_and_disable_units()?;
+    systemd::stop_and_disable_units(&mut state)?;
     engine.shut_down()?;
-    firewall::close_swarm_ports(&mut state)?;
+    engine.close_swarm_ports()?;
     warn_if_step_failed("remove the SELinux file context", selinux::remove_file_context(&mut state));
     layout.unlink_docker_socket()?;
     kernel::remove_bridge_settings()?;
+    needrestart::remove_exemption(args.purge)?;
+    data_root::remove_drop_ins()?;
     if args.purge {
         for left in engine.delete_stored_data()? {
             eprintln!("WARNING: {} is not skep's, and was not deleted", left.display());
         }
         migrate::remove_overrides()?;
+    } else if layout.is_packaged() && engine.roots().root != Roots::default().root {
+        data_root::record_for_purge(&engine.roots().root)?;
     }
     state.remove_install_record(args.purge)?;
     if layout.is_packaged() {

@@ -15,6 +15,7 @@ mod dashboard;
 mod df;
 mod dial_stdio;
 mod events;
+mod halt;
 mod image;
 mod info;
 mod inspect;
@@ -61,6 +62,7 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     rootless::apply_user_directories(&command, &mut cli.global)?;
     docker_host::reject_remote_target(&command, &cli.global.run_root)?;
     let node = Node::new(&cli.global, level.clone())?;
+    rootless::check_run_root(&command, node.engine().roots())?;
     let _presence = rootless::enter_rootless_namespaces(&command, node.engine().roots())?;
     if let Command::Agent(agent) = &command {
         let log = logging::init_non_blocking_logging(
@@ -161,7 +163,7 @@ fn dispatch_system(node: &Node, command: system::Command) -> Result<i32> {
         system::Command::Df(args) => df::print_disk_usage(node, &args),
         system::Command::DialStdio => dial_stdio::relay_stdio_to_api(node),
         system::Command::Events(args) => events::stream_events(node, &args),
-        system::Command::Halt => Ok(node.engine().halt_containers().map(|()| 0)?),
+        system::Command::Halt(args) => halt::halt_host(node, &args),
         system::Command::Info(args) => info::print_system_info(node, &args),
         system::Command::Install(args) => install::install_on_host(node, &args),
         system::Command::Prune(args) => prune::prune_system(node, &args),

@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use skep_common::files::{self, Durability};
 use skep_runtime::kernel::apparmor;
 
 use super::tool::Tool;
+use super::warn_if_step_failed;
 
 pub(super) const MODULES: &str = include_str!("data/modules.conf");
 pub(super) const SYSCTLS: &str = include_str!("data/sysctl.conf");
@@ -16,8 +17,30 @@ const BRIDGE_SYSCTLS: &str = include_str!("data/bridge-sysctl.conf");
 const BRIDGE_FILES: [(&str, &str); 2] =
     [("/etc/modules-load.d/skep-bridge.conf", "br_netfilter\n"), ("/etc/sysctl.d/90-skep-bridge.conf", BRIDGE_SYSCTLS)];
 
-pub(crate) fn load_modules() -> Result<()> {
-    let modprobe = Tool::find_or_fail("modprobe")?;
+/// Containers can run without any of these steps, so a failure is only a warning.
+pub(crate) fn apply_settings() {
+    // Before the module is loaded, which turns it on.
+    let was_filtered = is_bridged_traffic_filtered();
+    warn_if_step_failed("load kernel modules", load_modules());
+    warn_if_step_failed("apply sysctls", apply_sysctls().context("run `sysctl --system`, or reboot"));
+    if was_filtered && !is_bridged_traffic_filtered() {
+        eprintln!(
+            "WARNING: net.bridge.bridge-nf-call-iptables and -ip6tables were turned off, because they disturb the routing \
+             mesh on this kernel. Kubernetes, and Docker with icc=false, need them: for those, set them to 1 in \
+             /etc/sysctl.d/90-skep-bridge.conf and run `sysctl --system`"
+        );
+    }
+    let remedy = "a loaded profile stays in force; reboot to replace it";
+    warn_if_step_failed("update the AppArmor profile", update_apparmor_profile().context(remedy));
+}
+
+fn is_bridged_traffic_filtered() -> bool {
+    let read = |name| fs::read_to_string(format!("/proc/sys/net/bridge/bridge-nf-call-{name}"));
+    ["iptables", "ip6tables"].into_iter().any(|name| read(name).is_ok_and(|value| value.trim() == "1"))
+}
+
+fn load_modules() -> Result<()> {
+    let modprobe = Tool::find_or_fail("modprobe").context("install kmod, and run `skep system install`")?;
     let modules = non_comment_lines(MODULES).chain(has_global_br_netfilter().then_some("br_netfilter"));
     let missing: Vec<&str> =
         modules.filter(|module| !modprobe.exits_successfully(&["--use-blacklist", module])).collect();
@@ -26,7 +49,7 @@ pub(crate) fn load_modules() -> Result<()> {
 }
 
 /// Sets only skep's keys, to the values that all of sysctl.d gives them, so the operator's overrides hold.
-pub(crate) fn apply_sysctls() -> Result<()> {
+fn apply_sysctls() -> Result<()> {
     let mut lines: Vec<&str> = non_comment_lines(SYSCTLS).collect();
     if has_global_br_netfilter() {
         for (path, content) in BRIDGE_FILES.into_iter().filter(|(path, _)| !Path::new(path).exists()) {
@@ -44,7 +67,7 @@ pub(crate) fn remove_bridge_settings() -> Result<()> {
 }
 
 /// A profile that an earlier version has loaded would stay until the next boot. One that the operator maintains is left alone.
-pub(crate) fn update_apparmor_profile() -> Result<()> {
+fn update_apparmor_profile() -> Result<()> {
     let is_operators =
         ["docker", apparmor::DEFAULT].iter().any(|name| Path::new("/etc/apparmor.d").join(name).exists());
     if apparmor::is_enabled() && !is_operators {

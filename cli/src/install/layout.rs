@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -13,7 +15,7 @@ use clap_complete::Shell;
 use skep_common::files::{self, Durability};
 use skep_engine::release;
 
-use super::{kernel, systemd};
+use super::{kernel, systemd, warn_if_step_failed};
 use crate::commands::{completion, man};
 use crate::context;
 
@@ -63,7 +65,7 @@ impl Layout {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    fn has_docker_aliases(&self) -> bool {
+    pub(super) fn has_docker_aliases(&self) -> bool {
         self.path_under_root(&self.prefix.join(DOCKER_TMPFILES)).exists()
     }
 
@@ -81,7 +83,7 @@ impl Layout {
         }
         // A binary without documents beside it keeps those that are installed.
         let kept = before.iter().filter(|path| path.starts_with(self.prefix.join(DOCUMENTS)));
-        let now: BTreeSet<PathBuf> = entries.keys().chain(kept).cloned().chain([self.binary_path()]).collect();
+        let mut now: BTreeSet<PathBuf> = entries.keys().chain(kept).cloned().chain([self.binary_path()]).collect();
         self.write_manifest(&(&before | &now))?;
         // The largest file first: on a full disk nothing else changes.
         self.write_file_if_changed(
@@ -90,12 +92,8 @@ impl Layout {
             0o755,
             Durability::Durable,
         )?;
-        for (path, entry) in &entries {
-            match entry {
-                Entry::File(content) => self.write_file_if_changed(path, content, 0o644, Durability::Volatile)?,
-                Entry::Link(target) => self.create_symlink(path, target)?,
-            }
-        }
+        self.write_entries(&entries)?;
+        now.retain(|path| self.path_under_root(path).symlink_metadata().is_ok());
         // One sync for some hundred small files.
         let prefix = fs::File::open(self.path_under_root(&self.prefix));
         prefix
@@ -103,6 +101,25 @@ impl Layout {
             .context("cannot write the installed files to the disk")?;
         before.difference(&now).try_for_each(|path| self.remove_installed_file(path))?;
         self.write_manifest(&now)
+    }
+
+    /// A host can do without the files below `share`; a package cannot.
+    fn write_entries(&self, entries: &BTreeMap<PathBuf, Entry>) -> Result<()> {
+        let mut documentation = Ok(());
+        for (path, entry) in entries {
+            let written = match entry {
+                Entry::File(content) => self.write_file_if_changed(path, content, 0o644, Durability::Volatile),
+                Entry::Link(target) => self.create_symlink(path, target),
+            };
+            if self.root == Path::new("/") && path.starts_with(self.prefix.join("share")) {
+                documentation = documentation.and(written);
+            } else {
+                written?;
+            }
+        }
+        let remedy = "make their directory writable, and run `skep system install`";
+        warn_if_step_failed("install all manual pages and completions", documentation.context(remedy));
+        Ok(())
     }
 
     /// Removes the files that the manifest lists. The binary is last, so that an interrupted removal can be run again.
@@ -116,7 +133,9 @@ impl Layout {
             return Ok(());
         }
         let others = listed.iter().filter(|path| **path != binary && Some(path.as_path()) != kept);
-        others.chain([&binary, &release::manifest(&self.prefix)]).try_for_each(|path| self.remove_installed_file(path))
+        others
+            .chain([&release::previous_binary(&binary), &binary, &release::manifest(&self.prefix)])
+            .try_for_each(|path| self.remove_installed_file(path))
     }
 
     /// Creates now what tmpfiles.d creates at each boot, if Docker's names are installed.
@@ -124,6 +143,7 @@ impl Layout {
         if !self.has_docker_aliases() || is_docker_socket_ours() {
             return Ok(());
         }
+        remove_dead_docker_socket()?;
         symlink(API_SOCKET, DOCKER_SOCKET).with_context(|| {
             format!("stop the daemon that owns {DOCKER_SOCKET}, remove that file, and run `skep system install`")
         })
@@ -183,7 +203,7 @@ impl Layout {
         let path = self.path_under_root(path);
         create_parent_directory(&path)?;
         match symlink(target, &path) {
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
             linked => linked.with_context(|| format!("cannot create {}", path.display())),
         }
     }
@@ -201,7 +221,7 @@ impl Layout {
     fn read_manifest(&self) -> Result<BTreeSet<PathBuf>> {
         let path = self.path_under_root(&release::manifest(&self.prefix));
         let text = match fs::read_to_string(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
             read => read.with_context(|| format!("cannot read {}", path.display()))?,
         };
         let listed: BTreeSet<PathBuf> = text.lines().map(PathBuf::from).collect();
@@ -226,6 +246,18 @@ fn create_parent_directory(path: &Path) -> Result<()> {
 
 fn is_docker_socket_ours() -> bool {
     fs::read_link(DOCKER_SOCKET).is_ok_and(|target| target == Path::new(API_SOCKET))
+}
+
+/// Removes what a removed engine leaves: a socket or link that nobody listens on, or the empty directory of a bind mount.
+fn remove_dead_docker_socket() -> Result<()> {
+    let path = Path::new(DOCKER_SOCKET);
+    let is_dead = |error: std::io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
+    if path.is_dir() {
+        fs::remove_dir(path).ok();
+    } else if !path.is_file() && UnixStream::connect(path).is_err_and(is_dead) {
+        files::remove_file(path)?;
+    }
+    Ok(())
 }
 
 /// The licence texts of the unpacked tarball, or of the installation, that this binary is part of.

@@ -1,7 +1,6 @@
-//! Detects an earlier installation, and removes what it left that would override this one.
+//! Removes what an earlier installation left that would override this one.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Result;
@@ -25,17 +24,6 @@ const OLD_UNITS: [&str; 5] = [
 /// Files in /etc that override skep's of the same names. Versions before 0.2.0 wrote them.
 const OVERRIDES: [&str; 3] =
     ["/etc/modules-load.d/skep.conf", "/etc/sysctl.d/90-skep.conf", "/etc/systemd/network/00-skep.network"];
-
-/// Whether skep has been on this host, judging by its data in `root`, its units, or a binary other than this one. Version 0.1.0 had
-/// no installer, and so left no record.
-pub(crate) fn has_earlier_installation(root: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    let is_other_binary =
-        |path: &&str| identity(Path::new(path)).is_some_and(|file| Some(file) != identity(Path::new("/proc/self/exe")));
-    ["containers", "swarm"].iter().any(|name| root.join(name).exists())
-        || UNITS.iter().any(|(name, _)| Path::new(OPERATORS_UNITS).join(name).is_file())
-        || ["/usr/local/bin/skep", "/usr/bin/skep"].iter().any(is_other_binary)
-}
 
 /// Removes unedited units of earlier versions, and warns of edited ones. Returns whether it removed any.
 pub(crate) fn remove_old_units() -> Result<bool> {
@@ -61,6 +49,9 @@ pub(crate) fn remove_old_units() -> Result<bool> {
 pub(crate) fn remove_local_installation(package: &Layout) -> Result<bool> {
     let local = Layout::in_destdir(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
     let had_units = skep_engine::release::manifest(Path::new(LOCAL_PREFIX)).exists();
+    if local.has_docker_aliases() && !package.has_docker_aliases() {
+        eprintln!("WARNING: to keep the docker command and /var/run/docker.sock, install the package skep-docker");
+    }
     local.remove_files_except(Some(&package.binary_path()))?;
     if local.binary_path().exists() {
         eprintln!("WARNING: {} comes before the package's binary in PATH: delete it", local.binary_path().display());

@@ -3,13 +3,14 @@
 //! Invariants:
 //! - Every step can be repeated, also after a kill. What will have to be undone is recorded in [`state`] before it is done.
 //! - Files below the prefix are skep's and are overwritten. Files in /etc are the operator's: systemd lets them override skep's.
-//! - A setting that was made once, such as an enabled unit or an open port, is not made again: the operator may have reverted it.
-//! - Only the first installation on a host opens ports.
+//! - A setting that was made once, such as an enabled unit, is not made again: the operator may have reverted it.
 
-pub(crate) mod firewall;
+pub(crate) mod data_root;
+pub(crate) mod environment;
 pub(crate) mod kernel;
 pub(crate) mod layout;
 pub(crate) mod migrate;
+pub(crate) mod needrestart;
 pub(crate) mod selinux;
 pub(crate) mod servers;
 pub(crate) mod state;

@@ -107,8 +107,9 @@ impl OutdatedServer {
 /// Whether the process is this user's, and `binary` has replaced its executable. In a container, the same path names another file.
 fn is_superseded(process: &Path, binary: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    let deleted = [binary.as_os_str().as_bytes(), b" (deleted)"].concat();
-    fs::read_link(process.join("exe")).is_ok_and(|link| link.as_os_str().as_bytes() == deleted)
+    let link = fs::read_link(process.join("exe")).unwrap_or_default();
+    let deleted = link.as_os_str().as_bytes().strip_suffix(b" (deleted)").map(OsStr::from_bytes);
+    deleted.is_some_and(|path| skep_engine::release::installed_binary(Path::new(path)) == binary)
         && fs::metadata(process).is_ok_and(|directory| directory.uid() == geteuid().as_raw())
         && identity(&process.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == identity(binary)
 }

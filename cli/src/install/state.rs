@@ -1,21 +1,23 @@
 //! /etc/skep: the operator's settings, and the record of what the installation has changed on the host.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use skep_common::files::{self, Durability};
+use skep_common::files::{self, Durability, FileLock};
 
 use super::SETTINGS_DIRECTORY;
-use super::firewall::Rule;
+
+const LOCK_FILE: &str = "/etc/skep/install.lock";
+/// An uninstallation may wait this long for containers to stop.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The record, locked against other installations for as long as this value lives.
 pub(crate) struct State {
     pub record: Record,
-    /// An earlier run of the installer has left the record.
-    pub existed: bool,
-    _lock: File,
+    _lock: FileLock,
 }
 
 /// installed.json.
@@ -28,10 +30,10 @@ pub(crate) struct Record {
     pub units_started: bool,
     /// `--no-firewall` was given once.
     pub no_firewall: bool,
-    /// The swarm's ports were opened once.
+    /// Version 0.2.0 has opened the swarm's ports.
     pub firewall_opened: bool,
-    /// The rules that the firewall did not have before.
-    pub firewall_rules: Vec<Rule>,
+    /// The rules that version 0.2.0 has added. The engine reads them.
+    pub firewall_rules: Vec<serde_json::Value>,
     /// The binary for which an SELinux file context was added.
     pub selinux_binary: Option<String>,
 }
@@ -39,11 +41,11 @@ pub(crate) struct Record {
 impl State {
     pub(crate) fn lock_and_load() -> Result<Self> {
         files::make_directory_for_all(Path::new(SETTINGS_DIRECTORY))?;
-        let lock = File::open(SETTINGS_DIRECTORY).and_then(|directory| directory.lock().map(|()| directory));
-        let lock = lock.with_context(|| format!("cannot lock {SETTINGS_DIRECTORY}"))?;
+        let lock = FileLock::exclusive_within(Path::new(LOCK_FILE), LOCK_TIMEOUT, || true)?;
+        let lock = lock.with_context(|| format!("another installation holds {LOCK_FILE}: wait for it, or end it"))?;
         let record = files::load(&record_path());
         let record = record.with_context(|| format!("repair or delete {}", record_path().display()))?;
-        Ok(Self { existed: record.is_some(), record: record.unwrap_or_default(), _lock: lock })
+        Ok(Self { record: record.unwrap_or_default(), _lock: lock })
     }
 
     pub(crate) fn save(&self) -> Result<()> {
@@ -52,24 +54,35 @@ impl State {
 
     /// Writes the template of skep.env, unless there is such a file.
     pub(crate) fn create_settings_template(&self) -> Result<()> {
-        let path = Path::new(SETTINGS_DIRECTORY).join("skep.env");
-        if fs::symlink_metadata(&path).is_err() {
+        let path = Path::new(super::environment::FILE);
+        if fs::symlink_metadata(path).is_err() {
             // A proxy's address may hold a password.
-            files::replace(&path, include_bytes!("data/skep.env"), 0o600, Durability::Durable)?;
+            files::replace(path, include_bytes!("data/skep.env"), 0o600, Durability::Durable)?;
         }
         Ok(())
     }
 
-    /// Removes the record, and with `purge` the operator's settings.
-    pub(crate) fn remove_install_record(self, purge: bool) -> Result<()> {
+    /// Removes the record except for `--no-firewall`, and with `purge` all of the operator's settings.
+    pub(crate) fn remove_install_record(mut self, purge: bool) -> Result<()> {
         if purge {
             return Ok(files::remove_tree(Path::new(SETTINGS_DIRECTORY))?);
         }
-        files::remove_replaced(&record_path())?;
+        if self.record.no_firewall {
+            self.record = Record { no_firewall: true, ..Record::default() };
+            self.save()?;
+        } else {
+            files::remove_replaced(&record_path())?;
+        }
+        files::remove_file(Path::new(LOCK_FILE))?;
         // It stays if it has settings.
         fs::remove_dir(SETTINGS_DIRECTORY).ok();
         Ok(())
     }
+}
+
+/// Whether the installer has set up the units on this host.
+pub(crate) fn is_installed() -> bool {
+    matches!(files::load(&record_path()), Ok(Some(Record { units_enabled: true, .. })))
 }
 
 fn record_path() -> PathBuf {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::state::State;
 use super::tool::Tool;
@@ -14,6 +14,7 @@ const API_SOCKET: &str = "skep-api.socket";
 /// Starts containers at boot and stops them at shutdown.
 const CONTAINERS: &str = "skep.service";
 const ENABLED: [&str; 3] = [CONTAINERS, AGENT, API_SOCKET];
+pub(super) const SERVICES: [&str; 3] = [CONTAINERS, AGENT, API];
 
 /// Names and contents; `@BINARY@` stands for the binary's path.
 pub(super) const UNITS: [(&str, &str); 4] = [
@@ -62,7 +63,13 @@ pub(crate) fn start_units_once(state: &mut State) -> Result<()> {
     }
     let systemctl = Tool::find_or_fail("systemctl")?;
     for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
-        systemctl.run_for_stdout(&["start", unit])?;
+        let started = systemctl.run_for_stdout(&["start", unit]).map(drop);
+        if unit == API_SOCKET {
+            let remedy = "if there is no group docker, create it; then run `systemctl start skep-api.socket`";
+            warn_if_step_failed("serve the Engine API", started.context(remedy));
+        } else {
+            started?;
+        }
     }
     state.record.units_started = true;
     state.save()
@@ -91,9 +98,16 @@ pub(super) fn restart_api() -> Result<()> {
     Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", API]).map(drop)
 }
 
-/// `skep.service` refuses to be stopped; [`unload_removed_units`] does that once its file is gone.
-pub(crate) fn stop_and_disable_units() -> Result<()> {
+/// Stops the agent and the API. The next installation starts them again.
+pub(crate) fn stop_units_until_installed(state: &mut State) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
+    state.record.units_started = false;
+    state.save()?;
+    stop_units(&systemctl)
+}
+
+/// `skep.service` refuses to be stopped; [`unload_removed_units`] does that once its file is gone.
+fn stop_units(systemctl: &Tool) -> Result<()> {
     for unit in [API_SOCKET, API, AGENT] {
         if is_systemd_running()
             && systemctl.run_for_stdout(&["show", "--value", "--property=LoadState", unit])? != "not-found"
@@ -101,6 +115,15 @@ pub(crate) fn stop_and_disable_units() -> Result<()> {
             systemctl.run_for_stdout(&["stop", unit])?;
         }
     }
+    Ok(())
+}
+
+pub(crate) fn stop_and_disable_units(state: &mut State) -> Result<()> {
+    let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
+    // If the removal fails, dpkg runs the installer, which then restores the units. A full disk must not prevent the removal.
+    (state.record.units_enabled, state.record.units_started) = (false, false);
+    warn_if_step_failed("record the removal", state.save());
+    stop_units(&systemctl)?;
     for unit in ENABLED.into_iter().filter(|unit| systemctl.exits_successfully(&["is-enabled", "--quiet", unit])) {
         systemctl.run_for_stdout(&["disable", unit])?;
     }

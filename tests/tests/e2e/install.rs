@@ -1,7 +1,8 @@
-//! `system install`, `system uninstall` and install.sh, on hosts without systemd or with its tools stubbed. `packages` has the
-//! real one.
+//! `system install`, `system uninstall` and install.sh, on hosts without systemd or with its tools stubbed. `servers` and
+//! `packages` have the real one.
 
 use std::fs;
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::time::Duration;
 
@@ -55,8 +56,7 @@ fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
 fn the_host_is_prepared_once_and_the_operators_settings_stay() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
-    let responses = "case $* in --get-default-zone) echo work;; *--list-ports) echo 2377/tcp;; esac";
-    stub_tools(&host, &["firewall-cmd", "semanage", "restorecon"], responses);
+    stub_tools(&host, &["firewall-cmd", "semanage", "restorecon"], "");
     host.sh("mount -t tmpfs fs /sys/fs && mkdir /sys/fs/selinux && touch /sys/fs/selinux/enforce").ok();
     let calls = |words: &str| {
         let done = host.sh(&format!(
@@ -71,12 +71,11 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
     for call in [
         "systemctl start skep-agent.service",
         "modprobe --use-blacklist ip_vs",
-        "firewall-cmd --permanent --zone work --add-port=4789/udp",
         "semanage fcontext --add --type container_runtime_exec_t /usr/local/bin/skep",
     ] {
         assert!(first.contains(call), "{call} is not in:\n{first}");
     }
-    assert!(!first.contains("masquerade") && !first.contains("--add-port=2377"), "{first}");
+    assert!(!first.contains("firewall-cmd"), "{first}");
 
     fs::write(host.path("/etc/skep/skep.env"), "SKEP_LOG=debug\r\n").unwrap();
     let (second, _) = calls("install");
@@ -93,7 +92,6 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
     assert!(warnings.contains("/etc/systemd/system/skep.service overrides"), "{warnings}");
 
     let (removal, _) = calls("uninstall --force");
-    assert!(removal.contains("--remove-port=4789/udp") && !removal.contains("--remove-port=2377"), "{removal}");
     assert!(removal.contains("semanage fcontext --delete /usr/local/bin/skep"), "{removal}");
     assert_eq!(fs::read_to_string(host.path("/etc/skep/skep.env")).unwrap(), "SKEP_LOG=debug\r\n");
 }
@@ -108,41 +106,36 @@ fn stub_tools(host: &Host, names: &[&str], script: &str) {
 }
 
 #[test]
-fn an_upgrade_prints_the_firewall_rules_and_adds_none() {
+fn optional_steps_warn_with_a_remedy_and_a_dead_docker_socket_is_replaced() {
     let lab = Lab::without_images(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
-    let responses = r#"case "$FIREWALL $*" in
-        "ufw status") printf 'Status: active\n\nAnywhere ALLOW 10.0.0.0/24\n2377/tcp ALLOW 10.1.0.0/24\n';;
-        *--state) [ "$FIREWALL" = firewalld ];;
-        *--get-default-zone) echo work;;
-        *--list-rich-rules) echo 'rule family="ipv4" source address="10.1.0.0/24" port port="2377" protocol="tcp" accept';;
+    let responses = r#"case $* in
+        "start skep-api.socket" | --use-blacklist*) exit 1;;
+        --prefix*) echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables;;
         esac"#;
-    stub_tools(&host, &["firewall-cmd", "ufw"], responses);
-    let install = format!("'{}' system install --no-start", skep::binary().unwrap().display());
-    let install_after = |preparation: &str, firewall: &str| {
-        let done = host.sh(&format!(
-            "set -e; PATH=/run/stubs:$PATH
-             rm -rf /run/calls /etc/skep /etc/systemd/system/skep* {INSTALLED} \"${{SKEP_ROOT:?}}/swarm\"
-             {preparation}; FIREWALL={firewall} {install}"
-        ));
-        assert_eq!(done.code, 0, "{done}");
-        (fs::read_to_string(host.path("/run/calls")).unwrap(), done.stderr)
-    };
-    let ufw = ("ufw", "ufw allow from SUBNET to any port 4789 proto udp");
-    let firewalld = ("firewalld", r#"source address="SUBNET" port port="4789" protocol="udp" accept'"#);
-    // The installer's record from a time without a firewall, and then what version 0.1.0 leaves.
-    for (earlier, (firewall, rule)) in [
-        (format!("{install}; rm {INSTALLED}").as_str(), ufw),
-        ("echo edited >/etc/systemd/system/skep-agent.service", firewalld),
-        ("echo old >/usr/local/bin/skep", ufw),
-        ("mkdir -p $SKEP_ROOT/swarm", firewalld),
-    ] {
-        let (calls, warnings) = install_after(earlier, firewall);
-        assert!(!calls.contains("ufw allow") && !calls.contains("--add-"), "{earlier}:\n{calls}");
-        assert!(warnings.contains(rule) && !warnings.contains("2377"), "{earlier}:\n{warnings}");
+    stub_tools(&host, &[], responses);
+    host.sh("set -e; mkdir -p /usr/local/share /etc/skep; touch /usr/local/share/man
+        mount -t tmpfs net /proc/sys/net; mkdir /proc/sys/net/bridge; echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables")
+        .ok();
+    // Every user can take this lock.
+    let settings = fs::File::open(host.path("/etc/skep")).unwrap();
+    settings.lock().unwrap();
+    let docker = UnixListener::bind(host.path("/run/docker.sock")).unwrap();
+    let binary = skep::binary().unwrap();
+    let system =
+        |words: &str| host.sh(&format!("PATH=/run/stubs:$PATH '{}' system {words} 2>&1", binary.display())).ok();
+
+    let output = system("install --docker --no-firewall");
+    for remedy in
+        ["directory writable", "`skep info`", "start skep-api.socket", "90-skep-bridge.conf", "stop the daemon"]
+    {
+        assert!(output.contains(remedy), "{remedy} is not in:\n{output}");
     }
-    let (first, _) = install_after("true", "ufw");
-    assert!(first.contains("ufw allow 4789/udp"), "{first}");
+    program::stop_listening(docker).unwrap();
+    assert!(!system("install").contains("90-skep-bridge.conf"));
+    assert_eq!(host.sh("readlink /run/docker.sock").ok(), "/run/skep/docker.sock");
+    system("uninstall --force");
+    host.sh("grep '\"no_firewall\": *true' /etc/skep/installed.json").ok();
 }
 
 /// Puts a new file at the installed binary's path, as a package manager does.
@@ -258,6 +251,7 @@ fn uninstall_keeps_the_data_and_purge_leaves_nothing() {
     assert!(leaks::links(&node).is_empty());
 
     host.node.skep(&["system", "install"]).ok();
+    assert_eq!(node.skep(&["ps", "-q", "--filter", "volume=data"]).ok().lines().count(), 1);
     assert_eq!(node.skep(&["run", "--rm", "-v", "data:/data", "busybox", "cat", "/data/file"]).ok(), "precious");
     fs::write(node.root.join("notes.txt"), "not skep's").unwrap();
     assert!(node.skep(&["system", "uninstall", "--purge", "--force"]).stderr.contains("notes.txt is not skep's"));

@@ -20,8 +20,10 @@ fn purge_deletes_nothing_through_a_mount() {
     let directory = tempfile::tempdir().unwrap();
     let sh = |script: &str| sh_in(directory.path(), script);
     // With relative paths, the script works in the temporary directory.
-    let script =
-        include_str!("../../../cli/packaging/deb/skep.postrm").replace("/var/", "var/").replace("/etc/", "etc/");
+    let script = include_str!("../../../cli/packaging/deb/skep.postrm")
+        .replace("/var/", "var/")
+        .replace("/etc/", "etc/")
+        .replace("/usr/", "usr/");
     std::fs::write(directory.path().join("postrm"), script).unwrap();
     sh("mkdir -p var/lib 'disk 1' && ln -s '../../disk 1' var/lib/skep").ok();
     for point in ["var/lib/skep/volumes/db/_data", "var/lib/skep/volumes", "etc/skep/certs"] {
@@ -74,10 +76,8 @@ mod extended {
                      {root}/top/RPMS/*/sh-*.rpm ./skep-$V-1.x86_64.rpm ./skep-docker-$V-1.noarch.rpm'"
         ))
         .ok();
-        assert_eq!(
-            sh(&format!("test -e {root}/etc/skep/skep.env; {root}/usr/bin/docker --version")).ok(),
-            format!("skep version {VERSION}")
-        );
+        let version = sh(&format!("test -e {root}/etc/skep/skep.env; {root}/usr/bin/docker --version")).ok();
+        assert!(version.starts_with(&format!("skep version {VERSION}")), "{version}");
     }
 
     #[test]
@@ -120,7 +120,7 @@ mod in_vm {
     fn the_deb_is_installed_upgraded_and_purged_under_systemd() {
         let footprint = || {
             sh("find /etc /usr /run /var/lib /sys/fs/cgroup -name '*skep*' -o -name docker.sock; ip -br link
-                firewall-cmd --list-ports; firewall-cmd --permanent --list-ports; firewall-cmd --get-active-zones; nft list tables")
+                firewall-cmd --list-all; firewall-cmd --permanent --list-all; firewall-cmd --get-active-zones; nft list tables")
         };
         sh("timeout 100 sh -c 'until firewall-cmd --state; do sleep 1; done' ||
             { systemctl list-jobs; journalctl --no-pager -n 30 -u firewalld -u dbus; exit 1; }");
@@ -131,10 +131,7 @@ mod in_vm {
         sh(
             "for unit in skep skep-agent skep-api.socket; do systemctl is-active $unit; systemctl is-enabled $unit; done",
         );
-        assert_eq!(
-            sh("firewall-cmd --list-ports; sysctl -n fs.inotify.max_user_instances"),
-            "2377/tcp 7946/tcp 4789/udp\n8192"
-        );
+        assert_eq!(sh("firewall-cmd --list-ports; sysctl -n fs.inotify.max_user_instances").trim(), "8192");
         assert_eq!(sh("curl -s --unix-socket /var/run/docker.sock http://d/_ping"), "OK");
         let begun = Instant::now();
         sh(

@@ -92,7 +92,7 @@ mod extended {
 
     #[test]
     fn a_package_takes_over_an_added_manager_and_needrestart_leaves_it_running() {
-        let lab = Lab::without_images(2).unwrap();
+        let lab = Lab::new(2).unwrap();
         let (first, second) = (Server::boot(&lab, 1, &[]).unwrap(), boot_with_packages(&lab, 2, &[]));
         let sh = |script: &str| second.sh(script).ok();
         let key = first.sh("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub").ok();
@@ -103,6 +103,7 @@ mod extended {
         let add = format!("skep node add --role manager -o StrictHostKeyChecking=accept-new ssh://root@{address}");
         first.sh(&add).ok();
 
+        sh(RUN_APP);
         let agent = sh(AGENT_PID);
         // A client that follows the events keeps the API from exiting when idle.
         let api = sh("curl -s --unix-socket /run/skep/docker.sock http://d/_ping >&2
@@ -111,7 +112,7 @@ mod extended {
         sh(INSTALL);
         let is_api_outdated = second.path(&format!("/proc/{api}")).exists();
         let report = sh("needrestart -l -r a 2>&1");
-        assert!(report.contains("skep-agent"), "{report}");
+        assert!(report.contains("skep-agent") && !report.contains("uninitialized"), "{report}");
         assert_eq!((sh(AGENT_PID), is_api_outdated), (agent, false), "{report}");
         first.sh(&add).ok();
         sh("test ! -e /usr/local/bin/skep");

@@ -1,0 +1,92 @@
+//! What a data root outside /var/lib/skep needs on the host: units that wait for its mount, and a record for `apt purge`.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use skep_common::files::{self, Durability};
+use skep_net::Finding;
+use skep_runtime::Roots;
+
+use super::{environment, state, systemd};
+
+/// Read by the Debian package's postrm, which runs without the binary.
+const PURGE_RECORD: &str = "/etc/skep/data-root";
+
+/// Makes the units wait for the file system of `root`. They always wait for that of the default root.
+pub(crate) fn require_mounts(root: &Path) -> Result<()> {
+    let Some(content) = drop_in(root) else { return remove_drop_ins() };
+    for path in drop_in_paths() {
+        files::make_directory_for_all(&path.with_file_name(""))?;
+        files::replace(&path, content.as_bytes(), 0o644, Durability::Durable)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn remove_drop_ins() -> Result<()> {
+    for path in drop_in_paths() {
+        files::remove_replaced(&path)?;
+        // It stays if it has the operator's drop-ins.
+        fs::remove_dir(path.with_file_name("")).ok();
+    }
+    Ok(())
+}
+
+/// Reports a data root that was changed after the last installation.
+pub(crate) fn diagnose() -> Result<Vec<Finding>> {
+    let root = environment::configured_roots()?.root;
+    let is_outdated = environment::is_host_root()
+        && state::is_installed()
+        && drop_in_paths().any(|path| fs::read_to_string(path).ok() != drop_in(&root));
+    let problem = format!("the systemd units are not set up to wait for the mount of the data root {}", root.display());
+    Ok(Vec::from_iter(is_outdated.then(|| Finding::new(problem, "run `skep system install`"))))
+}
+
+/// Warns of data that root's commands and the units, which use `configured`, will not see.
+pub(crate) fn warn_of_other_roots(configured: &Path, of_this_command: &Path) {
+    let (default, file) = (Roots::default().root, environment::FILE);
+    if real_path(of_this_command) != real_path(configured) {
+        let (configured, other) = (configured.display(), of_this_command.display());
+        eprintln!("WARNING: the units use the data root {configured}. For {other}, set SKEP_ROOT in {file}");
+    }
+    let engine = skep_engine::Engine::new(Roots::default());
+    if real_path(&default) != real_path(configured)
+        && engine.stored_data().is_some_and(|data| data.containers > 0 || !data.volumes.is_empty() || data.has_swarm)
+    {
+        let (configured, default) = (configured.display(), default.display());
+        eprintln!(
+            "WARNING: the containers, volumes or swarm state in {default} are not used, because {file} sets SKEP_ROOT \
+             to {configured}. Copy what you need, and delete {default}"
+        );
+    }
+}
+
+pub(crate) fn record_for_purge(root: &Path) -> Result<()> {
+    let root: PathBuf = root.components().collect();
+    Ok(files::replace(Path::new(PURGE_RECORD), root.as_os_str().as_bytes(), 0o600, Durability::Durable)?)
+}
+
+pub(crate) fn remove_purge_record() -> Result<()> {
+    Ok(files::remove_replaced(Path::new(PURGE_RECORD))?)
+}
+
+fn drop_in_paths() -> impl Iterator<Item = PathBuf> {
+    systemd::SERVICES.into_iter().map(|unit| format!("/etc/systemd/system/{unit}.d/10-data-root.conf").into())
+}
+
+/// systemd does not follow symbolic links in this setting.
+fn drop_in(root: &Path) -> Option<String> {
+    let mut paths = BTreeSet::from([root.to_owned(), real_path(root)]);
+    paths.remove(&Roots::default().root);
+    let escape = |path: &PathBuf| path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
+    let lines: String = paths.iter().map(|path| format!("RequiresMountsFor=\"{}\"\n", escape(path))).collect();
+    (!lines.is_empty()).then(|| format!("# Written by each `skep system install`.\n[Unit]\n{lines}"))
+}
+
+/// Resolves the links in the part of the path that exists.
+fn real_path(path: &Path) -> PathBuf {
+    let resolve = |part: &Path| Some(fs::canonicalize(part).ok()?.join(path.strip_prefix(part).ok()?));
+    path.ancestors().find_map(resolve).as_deref().unwrap_or(path).components().collect()
+}

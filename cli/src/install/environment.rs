@@ -1,0 +1,141 @@
+//! /etc/skep/skep.env, which systemd reads for the units, and skep for root's commands. See `EnvironmentFile=` in systemd.exec(5).
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::iter::Peekable;
+use std::path::{Path, PathBuf};
+use std::str::Chars;
+
+use anyhow::{Context, Result, ensure};
+use skep_runtime::Roots;
+
+pub(crate) const FILE: &str = "/etc/skep/skep.env";
+const SIZE_MAX: usize = 1 << 20;
+const ROOT: &str = "SKEP_ROOT";
+const RUN_ROOT: &str = "SKEP_RUN_ROOT";
+
+/// Sets the file's `SKEP_` variables that the environment lacks, and returns warnings. No thread may have been started.
+///
+/// Other variables are for the units only: Compose files and builds can read a command's environment, and a proxy's address may hold
+/// a password. So is `SKEP_LOG`, which would add log lines to each command's output.
+pub(crate) fn apply() -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for (name, value) in load()? {
+        if name.starts_with("export SKEP_") {
+            warnings.push(format!("`{name}` in {FILE} has no effect: remove the word `export`"));
+        } else if name.starts_with("SKEP_") && name != "SKEP_LOG" && std::env::var_os(&name).is_none() {
+            let is_directory = name == ROOT || name == RUN_ROOT;
+            ensure!(
+                !is_directory || value.starts_with('/'),
+                "{name} in {FILE} must be an absolute path, not {value:?}"
+            );
+            #[allow(unsafe_code, reason = "clap and child processes read the environment")]
+            // SAFETY: `main` calls this while the process has one thread.
+            unsafe {
+                std::env::set_var(name, value);
+            }
+        }
+    }
+    Ok(warnings)
+}
+
+/// The directories of the units, whatever this command's flags and environment say.
+pub(crate) fn configured_roots() -> Result<Roots> {
+    let (mut variables, default) = (load()?, Roots::default());
+    Ok(Roots {
+        root: variables.remove(ROOT).map_or(default.root, PathBuf::from),
+        run_root: variables.remove(RUN_ROOT).map_or(default.run_root, PathBuf::from),
+        cgroup_parent: variables.remove("SKEP_CGROUP_PARENT").unwrap_or(default.cgroup_parent),
+    })
+}
+
+/// A rootless user's processes have user ID 0 too, but do not own /etc.
+pub(crate) fn is_host_root() -> bool {
+    nix::unistd::geteuid().is_root() && skep_common::files::is_own(Path::new("/etc"))
+}
+
+fn load() -> Result<BTreeMap<String, String>> {
+    let mut bytes = Vec::new();
+    if is_host_root() {
+        match File::open(FILE).and_then(|file| file.take(SIZE_MAX as u64 + 1).read_to_end(&mut bytes)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            read => _ = read.with_context(|| format!("cannot read {FILE}"))?,
+        }
+    }
+    ensure!(bytes.len() <= SIZE_MAX && !bytes.contains(&0), "{FILE} must be UTF-8 text of at most 1 MiB");
+    Ok(parse(&String::from_utf8_lossy(&bytes)))
+}
+
+/// The last assignment of a name counts. Lines without `=` are ignored.
+fn parse(text: &str) -> BTreeMap<String, String> {
+    let mut variables = BTreeMap::new();
+    let mut input = text.trim_start_matches('\u{feff}').chars().peekable();
+    while let Some(first) = input.find(|c| !c.is_ascii_whitespace()) {
+        if matches!(first, '#' | ';') {
+            input.find(is_newline);
+            continue;
+        }
+        let mut name = String::from(first);
+        name.extend(std::iter::from_fn(|| input.next_if(|c| *c != '=' && !is_newline(c))));
+        if input.next() == Some('=') {
+            variables.insert(name.trim_end().to_owned(), parse_value(&mut input));
+        }
+    }
+    variables
+}
+
+/// Any number of quoted parts, and then unquoted text up to the end of the line.
+fn parse_value(input: &mut Peekable<Chars<'_>>) -> String {
+    let mut value = String::new();
+    while let Some(c) = input.next_if(|c| matches!(c, ' ' | '\t' | '\'' | '"')) {
+        match c {
+            '\'' => value.extend(input.by_ref().take_while(|c| *c != '\'')),
+            '"' => parse_double_quoted(input, &mut value),
+            _ => {}
+        }
+    }
+    let mut trimmed_length = value.len();
+    while let Some(c) = input.next().filter(|c| !is_newline(c)) {
+        value.extend(if c == '\\' { input.next().filter(|c| !is_newline(c)) } else { Some(c) });
+        if !matches!(c, ' ' | '\t') {
+            trimmed_length = value.len();
+        }
+    }
+    value.truncate(trimmed_length);
+    value
+}
+
+fn parse_double_quoted(input: &mut Peekable<Chars<'_>>, value: &mut String) {
+    while let Some(c) = input.next().filter(|c| *c != '"') {
+        match input.next_if(|next| c == '\\' && "\"\\`$\n".contains(*next)) {
+            Some('\n') => {}
+            escaped => value.push(escaped.unwrap_or(c)),
+        }
+    }
+}
+
+fn is_newline(c: &char) -> bool {
+    matches!(c, '\n' | '\r')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_read_as_systemd_reads_them() {
+        for (text, value) in [
+            ("\u{feff}A=/data\r\n", "/data"),
+            ("A=1\n  A = two words \t\n#A=3\n;A=4\nA\nexport A=5", "two words"),
+            ("A=/data # no comment", "/data # no comment"),
+            ("A='a \\ $b\n' \"c\" d\"e\"", "a \\ $b\ncd\"e\""),
+            ("A=\"a\\\"\\$\\n\\\nb \" ", "a\"$\\nb "),
+            ("A=a\\\nb\\ ", "ab "),
+            ("B='\nA=1\n'\nA=", ""),
+            ("A=\"open", "open"),
+        ] {
+            assert_eq!(parse(text)["A"], value, "{text:?}");
+        }
+    }
+}

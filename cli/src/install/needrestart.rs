@@ -1,0 +1,31 @@
+//! Keeps needrestart, which Debian and Ubuntu run after apt, from restarting skep's units.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+use skep_common::files::{self, Durability};
+
+const FILE: &str = "/etc/needrestart/conf.d/skep.conf";
+const DIRECTORIES: [&str; 2] = ["/etc/needrestart/conf.d", "/etc/needrestart"];
+const CONTENT: &str = include_str!("data/needrestart.conf");
+
+/// Also where needrestart may be installed later. An existing file is kept.
+pub(crate) fn exempt_units() -> Result<()> {
+    let exists = |path: &str| fs::symlink_metadata(path).is_ok();
+    if (exists("/etc/debian_version") || exists("/etc/needrestart")) && !exists(FILE) {
+        files::make_directory_for_all(Path::new(DIRECTORIES[0]))?;
+        files::replace(Path::new(FILE), CONTENT.as_bytes(), 0o644, Durability::Durable)?;
+    }
+    Ok(())
+}
+
+/// Only a purge removes an edited file.
+pub(crate) fn remove_exemption(purge: bool) -> Result<()> {
+    if fs::read(FILE).is_ok_and(|content| purge || content == CONTENT.as_bytes()) {
+        files::remove_replaced(Path::new(FILE))?;
+        // They stay if they have other files.
+        DIRECTORIES.into_iter().try_for_each(fs::remove_dir).ok();
+    }
+    Ok(())
+}
