@@ -120,6 +120,9 @@ test: deps compiled ## unit tests, the lab, Debian's docker CLI and Compose, and
 
 test-all: $(addprefix test-all-,$(or $(PART),$(PARTS))) ## all tests, or parts that CONTRIBUTING.md lists: make test-all PART=upgrades
 
+# Tests never sign with the publisher's key.
+$(PARTS:%=test-all-%) test-vagrant: export SIGNING_KEY :=
+
 test-all-host: deps-all compiled
 	SKEP_TEST_ALL=1 $(TOOLS) .ci/beside '$(CRATE_TESTS)' '$(E2E) --skip ::extended::'
 	$(CARGO) check --locked -p skep-compat --features sim
@@ -176,7 +179,7 @@ check: ## format, lints of Rust and shell, documentation; changes nothing
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check
 
-bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, volumes (MIB=1024)
+bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, volumes (MIB=1024), install (after make dist; needs mmdebstrap)
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
 	$(BUILD) -p skep-cli -p skep-engine --example writes
 	@# Apart: the tests of net want another tokio, with which all else would be compiled again.
