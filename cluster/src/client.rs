@@ -1,5 +1,6 @@
 //! gRPC client for the local agent's services over its Unix socket, with this crate's error type.
 
+mod connectivity;
 mod routes;
 mod upgrade;
 mod volumes;

@@ -63,6 +63,7 @@ pub use ports::ipv6_listeners::Doors;
 pub use ports::ipv6_listeners::Ipv6Listeners;
 pub use ports::reservation::{HeldPorts, HostPort};
 pub use ports::userland_proxy::run_userland_proxy as lead_to_ports;
+pub use reconcile::diagnose::tunnel_probe::{MarkerListener, TunnelState};
 #[allow(deprecated)]
 pub use reconcile::observe::is_device;
 pub use reconcile::observe::is_physical_link;

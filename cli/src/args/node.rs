@@ -43,6 +43,15 @@ pub(crate) struct Add {
     /// Install the release in this directory instead of the running binary
     #[arg(long, value_name = "directory")]
     pub from: Option<std::path::PathBuf>,
+    /// OpenPGP public key that must have signed the release (default: /etc/skep/release-key.asc, if it exists)
+    #[arg(long, value_name = "file", requires = "from")]
+    pub key: Option<std::path::PathBuf>,
+    /// Leave the host's firewall alone, now and later
+    #[arg(long)]
+    pub no_firewall: bool,
+    /// How long to wait for the new node's connections.
+    #[command(flatten)]
+    pub check: super::swarm::CheckFlags,
     /// Role of the node
     #[arg(long, value_name = "string", default_value = "worker", value_parser = ["worker", "manager"])]
     pub role: String,

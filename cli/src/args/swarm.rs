@@ -18,6 +18,8 @@ pub(crate) type MaybeExternalCa = Option<ExternalCa>;
 pub(crate) enum Command {
     /// Display and rotate the root CA
     Ca(Ca),
+    /// Check this node's status, ports and tunnel
+    Check(Check),
     /// Initialize a swarm
     Init(Box<Init>),
     /// Join a swarm as a node and/or manager
@@ -51,10 +53,13 @@ pub(crate) struct Upgrade {
     /// Directory with the release's tarballs and SHA256SUMS
     #[arg(long, value_name = "directory")]
     pub from: PathBuf,
+    /// OpenPGP public key that must have signed the release (default: /etc/skep/release-key.asc, if it exists)
+    #[arg(long, value_name = "file")]
+    pub key: Option<PathBuf>,
     /// Number of workers upgraded at a time; managers are upgraded one by one
     #[arg(long, value_name = "uint", default_value = "1")]
     pub parallelism: std::num::NonZeroUsize,
-    /// Time allowed for a node to receive the binary and become Ready again (ns|us|ms|s|m|h)
+    /// Time allowed for a node to receive the binary, and to reconnect before it rolls back (ns|us|ms|s|m|h)
     #[arg(long, value_name = "duration", default_value = "5m", value_parser = duration::parse_positive_nanoseconds)]
     pub timeout: i64,
 }
@@ -163,6 +168,26 @@ pub(crate) struct Init {
     pub advertised: AdvertisedFlags,
 }
 
+/// `swarm check`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Check {
+    /// How long to keep trying (ns|us|ms|s|m|h)
+    #[arg(long, value_name = "duration", default_value = "5s", value_parser = duration::parse_positive_nanoseconds)]
+    pub timeout: i64,
+}
+
+/// The connectivity check of `swarm join` and `node add`.
+#[derive(Debug, Args)]
+pub(crate) struct CheckFlags {
+    /// How long to wait for the node's ports and tunnel to work (ns|us|ms|s|m|h) (default 45s)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub check_timeout: Option<i64>,
+    /// Do not check the node's ports and tunnel
+    #[arg(long, conflicts_with = "check_timeout")]
+    pub no_check: bool,
+}
+
 /// `swarm join`
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] HOST:PORT")]
@@ -182,6 +207,12 @@ pub(crate) struct Join {
     /// Token for entry into the swarm
     #[arg(long, value_name = "string")]
     pub token: Option<String>,
+    /// Read the token from this file ("-" for standard input), which keeps it out of the process list
+    #[arg(long, value_name = "file", conflicts_with = "token")]
+    pub token_file: Option<PathBuf>,
+    /// How long to wait for this node's connections.
+    #[command(flatten)]
+    pub check: CheckFlags,
     /// What this node advertises to the swarm.
     #[command(flatten)]
     pub advertised: AdvertisedFlags,

@@ -3,6 +3,7 @@
 
 mod address_change;
 mod certificate;
+pub(super) mod connectivity;
 mod metrics;
 mod quorum;
 mod recovery;

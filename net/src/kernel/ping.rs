@@ -34,6 +34,15 @@ pub(crate) struct ProbeReplies {
 /// # Errors
 /// The socket cannot be opened.
 pub(crate) fn ping_targets(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
+    ping_targets_within(targets, mtu, REPLY_TIMEOUT)
+}
+
+/// As [`ping_targets`], with another reply timeout.
+pub(crate) fn ping_targets_within(
+    targets: &[Ipv4Addr],
+    mtu: u32,
+    timeout: Duration,
+) -> io::Result<BTreeMap<Ipv4Addr, ProbeReplies>> {
     // The standard library's socket sends and receives on any that speaks in datagrams.
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
     set_dont_fragment(&socket)?;
@@ -50,7 +59,7 @@ pub(crate) fn ping_targets(targets: &[Ipv4Addr], mtu: u32) -> io::Result<BTreeMa
                 }
             }
         }
-        collect_replies(&socket, identity, targets.len(), &mut heard)?;
+        collect_replies(&socket, identity, targets.len(), timeout / 2, &mut heard)?;
     }
     Ok(heard)
 }
@@ -91,9 +100,10 @@ fn collect_replies(
     socket: &UdpSocket,
     identity: u16,
     count: usize,
+    timeout: Duration,
     heard: &mut BTreeMap<Ipv4Addr, ProbeReplies>,
 ) -> io::Result<()> {
-    let deadline = Instant::now() + REPLY_TIMEOUT / 2;
+    let deadline = Instant::now() + timeout;
     // As much as is looked at: the rest of a packet is let go.
     let mut buffer = [0; 128];
     while heard.values().filter(|heard| heard.small && heard.large).count() < count {

@@ -3,6 +3,8 @@
 //!
 //! Called by `cli`, and by the agent on behalf of a manager. It changes nothing unless asked to repair.
 
+pub(crate) mod tunnel_probe;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -311,7 +313,10 @@ fn describe_tunnel_probe_failure(heard: ProbeReplies, node: Ipv4Addr, port: u16,
     match heard {
         ProbeReplies { small: false, large: false } => Some(Finding {
             problem: format!("node {node} does not answer through the tunnel"),
-            remedy: format!("see whether it is up, and open {port}/udp between the nodes, in both directions"),
+            remedy: format!(
+                "see whether it is up, and open {port}/udp between the nodes, in both directions. A node behind NAT \
+                 must join with --advertise-addr; `skep swarm check` on each of the two nodes tests for that"
+            ),
             repaired: false,
             silent_node: Some(node),
         }),

@@ -7,6 +7,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::docker::swarm::{InitRequest, JoinRequest, Swarm, SwarmSpec};
+use skep_engine::swarm::connectivity::JOIN_CHECK_TIMEOUT;
 use skep_engine::swarm::settings::Rotations;
 use skep_engine::{Error, ErrorKind};
 
@@ -47,8 +48,24 @@ async fn init_swarm(
     Ok(Json(founded.node_id))
 }
 
-async fn join_swarm(State(node): State<Node>, Body(request): Body<JoinRequest>) -> Result<()> {
-    node.engine.swarm_join(&request, &node.program).await.map_err(conflict_as_unavailable)?;
+/// A skep extension.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct JoinParams {
+    no_check: Flag,
+}
+
+async fn join_swarm(
+    State(node): State<Node>,
+    Query(params): Query<JoinParams>,
+    Body(request): Body<JoinRequest>,
+) -> Result<()> {
+    let timeout = (!params.no_check.0).then_some(JOIN_CHECK_TIMEOUT);
+    let joined = node.engine.swarm_join_with_check(&request, &node.program, timeout).await;
+    for warning in joined.map_err(conflict_as_unavailable)?.warnings {
+        // Clients expect no response body.
+        tracing::warn!(problem = warning.problem, remedy = warning.remedy, "this node has joined a swarm");
+    }
     Ok(())
 }
 

@@ -38,7 +38,9 @@ impl Engine {
     /// # Errors
     /// The kernel or the state on disk cannot be read.
     pub fn examine_network(&self, repair: bool) -> Result<Examined> {
-        Ok(Examined { node: hostname(), findings: self.runtime()?.examine_network(repair)? })
+        let mut findings = self.runtime()?.examine_network(repair)?;
+        findings.extend(self.diagnose_firewall());
+        Ok(Examined { node: hostname(), findings })
     }
 
     /// Omits findings about tunnels to nodes that are known to be down. A worker cannot know which are.
@@ -47,6 +49,7 @@ impl Engine {
         if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, asked).await {
             let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
             drop_findings_for_down_nodes(std::slice::from_mut(examined), &nodes);
+            explain_address_mismatches(std::slice::from_mut(examined), &nodes);
         }
     }
 
@@ -61,7 +64,9 @@ impl Engine {
     /// # Errors
     /// The kernel or the state on disk cannot be read.
     pub fn examine_machine(&self) -> Result<Examined> {
-        Ok(Examined { node: hostname(), findings: self.runtime()?.net().diagnose_host_settings()? })
+        let mut findings = self.runtime()?.net().diagnose_host_settings()?;
+        findings.extend(self.diagnose_firewall());
+        Ok(Examined { node: hostname(), findings })
     }
 }
 
@@ -87,6 +92,7 @@ impl Swarm {
         }))
         .await;
         drop_findings_for_down_nodes(&mut all, &nodes);
+        explain_address_mismatches(&mut all, &nodes);
         all.sort_by(|a, b| a.node.cmp(&b.node));
         Ok(all)
     }
@@ -116,6 +122,18 @@ fn drop_findings_for_down_nodes(all: &mut [Examined], nodes: &[Node]) {
     let down = &addresses(true) - &addresses(false);
     for examined in all {
         examined.findings.retain(|finding| finding.silent_node.is_none_or(|node| !down.contains(&node)));
+    }
+}
+
+/// Names NAT as a likely cause where a silent node connects from another address than it advertises.
+fn explain_address_mismatches(all: &mut [Examined], nodes: &[Node]) {
+    for finding in all.iter_mut().flat_map(|examined| &mut examined.findings) {
+        let Some(silent) = finding.silent_node.map(|address| address.to_string()) else { continue };
+        let node = nodes.iter().find(|node| !node.is_down() && node.data_path() == Some(silent.as_str()));
+        if let Some(node) = node.filter(|node| !node.status.addr.is_empty() && node.status.addr != silent) {
+            finding.problem +=
+                &format!(": {} connects from {}, so it may be behind NAT", node.hostname(), node.status.addr);
+        }
     }
 }
 

@@ -2,19 +2,23 @@
 
 use crate::convert::enum_names::parse_availability;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
 use skep_cluster::transport::address_towards;
+use skep_net::Finding;
 
 use super::addresses::{self, InterfaceAddress};
+use super::connectivity::{ConnectivityReport, JOIN_CHECK_TIMEOUT};
 use super::start::{Agent, AgentProgram};
 use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
+use crate::blocking::run_blocking;
 use crate::client::Role;
 use crate::convert::routes::merge_proxy_spec;
 use crate::docker::{reject_unknown_fields, swarm as docker};
 use crate::engine::Engine;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, chain_of};
 
 const ALREADY_IN_SWARM: &str = "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join \
                        another one.";
@@ -29,7 +33,7 @@ const CERTIFICATE_EXPIRY_DEFAULT_NS: i64 = 7_776_000_000_000_000;
 const HEARTBEAT_NS: i64 = 5_000_000_000;
 
 /// How long `swarm init` waits for the first heartbeat of the new node.
-const FIRST_HEARTBEAT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
+const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A newly created swarm, and how to join it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -144,11 +148,49 @@ impl Engine {
         tokio::time::timeout(FIRST_HEARTBEAT_TIMEOUT, reported).await.ok();
     }
 
-    /// Joins a swarm; returns the role that the token gives.
+    /// Joins a swarm and checks the node's connections; returns the role that the token gives.
+    ///
+    /// # Errors
+    /// As for [`Engine::swarm_join_with_check`].
+    pub async fn swarm_join(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
+        Ok(self.swarm_join_with_check(request, program, Some(JOIN_CHECK_TIMEOUT)).await?.role)
+    }
+
+    /// Joins a swarm, and waits up to `timeout` for the node's connections to work. `None` skips that check.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, or the agent's error.
-    pub async fn swarm_join(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
+    /// [`ErrorKind::Unavailable`] if the check fails: the node then stays in the swarm.
+    pub async fn swarm_join_with_check(
+        &self,
+        request: &docker::JoinRequest,
+        program: &AgentProgram,
+        timeout: Option<Duration>,
+    ) -> Result<ConnectivityReport> {
+        let joined = self.request_membership(request, program).await;
+        // After its own timeout the agent keeps trying, and the check finds out why it takes so long.
+        let is_member =
+            joined.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Timeout && self.is_in_swarm());
+        if is_member {
+            self.wait_for_firewall().await;
+        }
+        let unchecked = |role, warnings| ConnectivityReport { role, problems: Vec::new(), warnings };
+        let Some(timeout) = timeout.filter(|_| is_member) else { return Ok(unchecked(joined?, Vec::new())) };
+        match self.check_connectivity(timeout).await {
+            Ok(report) if report.problems.is_empty() => Ok(report),
+            Ok(report) => Err(failed_check_error(report.role, &report.format_problems())),
+            Err(error) if error.kind() == ErrorKind::NotSupported => {
+                let warning = Finding::new(
+                    "the ports and the tunnel were not checked: a manager or this node's agent runs an earlier release",
+                    "run `skep network doctor`",
+                );
+                Ok(unchecked(joined?, vec![warning]))
+            }
+            Err(error) => Err(failed_check_error(joined?, &format!("  {}", chain_of(&error)))),
+        }
+    }
+
+    async fn request_membership(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
         reject_unknown_fields(&request.other)?;
         let availability = parse_initial_availability(&request.availability)?;
         self.require_root()?;
@@ -156,7 +198,7 @@ impl Engine {
             return Err(Error::conflict(ALREADY_IN_SWARM));
         }
         if request.join_token.is_empty() {
-            return Err(Error::bad_argument("a join token is required: --token"));
+            return Err(Error::bad_argument("a join token is required: --token or --token-file"));
         }
         if !request.join_token.starts_with("SWMTKN-1-") {
             return Err(Error::bad_argument("invalid join token: it has to look like SWMTKN-1-…"));
@@ -210,11 +252,26 @@ impl Engine {
             snapshots.remove_all().ok();
         }
         let left = agent.client.leave(LeaveRequest { force }).await?;
+        let engine = self.clone();
+        let closed = run_blocking(move || engine.close_unused_swarm_ports()).await;
         snapshots.remove_all().map_err(|error| {
             Error::from(error).because("this node left the swarm, but a snapshot with its secrets remains: delete it")
         })?;
-        Ok(Some(left.warning).filter(|warning| !warning.is_empty()))
+        let open_ports = closed.err().map(|error| format!("the swarm's ports are still open: {}", chain_of(&error)));
+        let warnings = non_empty(&left.warning).into_iter().chain(open_ports.as_deref()).collect::<Vec<_>>();
+        Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
     }
+}
+
+fn failed_check_error(role: Role, problems: &str) -> Error {
+    let force = if role == Role::Manager { " --force" } else { "" };
+    let message = format!(
+        "This node is now in the swarm with the role {}, but does not work properly:\n{problems}\nIt stays in the swarm \
+         and may get tasks. Fix the cause and run `skep swarm check`, or run `skep swarm leave{force}`. \
+         `skep swarm join --no-check` omits this check.",
+        role.word()
+    );
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 /// The user's value, unless it is empty.

@@ -4,6 +4,7 @@
 //! Services are in [`crate::services`], nodes in [`crate::nodes`].
 
 pub mod addresses;
+pub mod connectivity;
 mod join;
 mod lock;
 mod log;

@@ -1,13 +1,15 @@
 //! `node add`: installs skep on a host and joins it to the swarm, through the user's own `ssh`.
 //!
-//! The first connection only looks at the host. The second gets a single-use token and the binary on its standard input.
+//! The first connection only looks at the host. The second gets a single-use token, the release key and the binary on
+//! its standard input.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use skep_engine::docker::node::Node as Member;
 use skep_engine::nodes::ListNodes;
-use skep_engine::release::{Binary, Release};
+use skep_engine::release::{Binary, RELEASE_KEY_PATH, Release, ReleaseKey};
 use skep_engine::swarm::tokens::TokenLimits;
 use skep_engine::swarm::{JoinInfo, Role};
 
@@ -26,13 +28,16 @@ const PROBE_SCRIPT: &[&str] = &[
     "PATH=/usr/local/bin:$PATH",
     r#"echo "skep-architecture=$(uname -m)""#,
     "if [ -e /usr/share/skep/packaged ]; then echo skep-packaged=yes; fi",
-    r#"if command -v skep >/dev/null; then echo "skep-node=$(skep info --format "{{.Swarm.NodeID}}")"; fi"#,
+    r#"if command -v skep >/dev/null; then echo "skep-node=$(skep info --format "{{.Swarm.NodeID}}")""#,
+    r#"echo "skep-error=$(skep info --format "{{.Swarm.Error}}")"; fi"#,
 ];
 
-/// `$1` is the binary's checksum, or empty where a package is installed. The other arguments are for `swarm join`.
+/// `$1` is the binary's checksum, or empty where a package is installed. `$2` and `$3` are an optional flag each, for the
+/// installer and for the connectivity check. `$4` is the path of the release key. The rest is for `swarm join`.
 const INSTALL_AND_JOIN: &[&str] = &[
     "set -eu",
     "read -r token",
+    "read -r key",
     "skep=/usr/bin/skep",
     r#"if [ -n "$1" ]; then skep=/usr/local/bin/skep"#,
     "stage=$(mktemp -d /usr/local/.skep-install.XXXXXX)",
@@ -41,26 +46,55 @@ const INSTALL_AND_JOIN: &[&str] = &[
     r#"cat >"$stage/skep""#,
     r#"echo "$1  $stage/skep" | sha256sum -c --status || { echo "wrong checksum: the binary was damaged in transit" >&2; exit 1; }"#,
     r#"chmod 755 "$stage/skep""#,
-    r#""$stage/skep" system install; fi"#,
-    "shift",
+    r#"if ! error=$(export LC_ALL=C; "$stage/skep" --version 2>&1); then echo "the binary does not run: $error" >&2"#,
+    r#"case $error in *"not permitted"*) echo "fapolicyd may allow only packaged programs here: install the rpm of skep first" >&2;; esac"#,
+    "exit 1; fi",
+    r#""$stage/skep" system install $2"#,
+    r#"elif [ -n "$2" ]; then $skep system install $2; fi"#,
+    r#"if [ -n "$key" ]; then mkdir -p -m 755 "${4%/*}"; echo "$key" | base64 -d >"$4.new"; chmod 644 "$4.new""#,
+    r#"if [ ! -e "$4" ]; then mv "$4.new" "$4""#,
+    r#"elif [ "$(sha256sum <"$4")" != "$(sha256sum <"$4.new")" ]; then echo "WARNING: the host keeps its different key in $4" >&2; fi"#,
+    r#"rm -f "$4.new"; fi"#,
+    "check=$3",
+    "shift 4",
     // Its findings are for the operator to read; none of them prevents a join.
     "$skep system check || true",
-    r#"$skep swarm join --token "$token" "$@""#,
+    IF_CURRENT_RELEASE,
+    // `echo` is built into the shell, so no process has the token as an argument.
+    r#"then echo "$token" | $skep swarm join --token-file - $check "$@""#,
+    r#"else echo "WARNING: the host has an earlier release: it shows the single-use token in its process list, and does not check its tunnel" >&2"#,
+    r#"$skep swarm join --token "$token" "$@"; fi"#,
+];
+
+/// `--token-file` and the connectivity check came in the same release.
+const IF_CURRENT_RELEASE: &str = "if $skep swarm join --help | grep -e --token-file >/dev/null";
+
+/// For a host that is a member already. `$1` is an optional flag for the installer; `$2` is the check's timeout, or empty.
+const CHECK_MEMBER: &[&str] = &[
+    "set -eu",
+    "PATH=/usr/local/bin:$PATH",
+    "skep=skep",
+    r#"if [ -n "$1" ]; then $skep system install $1 >&2; fi"#,
+    r#"if [ -z "$2" ]; then exit; fi"#,
+    IF_CURRENT_RELEASE,
+    r#"then $skep swarm check --timeout "$2" >/dev/null"#,
+    r#"else echo "WARNING: the host has an earlier release, so its ports and tunnel were not checked" >&2; fi"#,
 ];
 
 /// The host information that the first SSH connection collects.
 struct ProbedHost {
     architecture: String,
     is_packaged: bool,
-    /// Empty if it is in no swarm.
+    /// Empty if it is in no swarm, or its agent is stopped or locked.
     node_id: String,
+    swarm_error: String,
 }
 
 pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
     let (name, role) = (&args.destination.host, Role::of_word(&args.role)?);
-    let members =
-        context::block_on(async { Ok(node.engine().swarm().await?.list_nodes(&ListNodes::default()).await?) })?;
-    let release = args.from.as_deref().map(Release::open).transpose()?;
+    let members = list_members(node)?;
+    let key = ReleaseKey::load(args.key.as_deref())?;
+    let release = args.from.as_deref().map(|directory| Release::open_with_key(directory, key.as_ref())).transpose()?;
     let host = probe_remote_host(args)?;
     if let Some(member) = members.iter().find(|member| member.id == host.node_id) {
         let actual = member.spec.role.as_deref().unwrap_or_default();
@@ -70,6 +104,7 @@ pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
             role.word(),
             member.hostname()
         );
+        check_member(node, args, &member.id, role)?;
         output::print_line(format!("{name} is already a {actual} of this swarm."))?;
         return Ok(0);
     }
@@ -77,23 +112,71 @@ pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
         host.node_id.is_empty(),
         "{name} is part of another swarm, or was removed from this one: run `skep swarm leave` there"
     );
-    let binary = match release {
-        _ if host.is_packaged => {
-            eprintln!("A package of skep is installed on {name}: using that.");
-            None
-        }
-        Some(release) => Some(release.binary(&host.architecture)?),
-        None => Some(read_own_binary(name, &host.architecture)?),
-    };
+    ensure!(host.swarm_error.is_empty(), "{name} is already in a swarm, but reports: {}", host.swarm_error);
+    let binary = choose_binary(name, &host, release.as_ref())?;
     let limits = TokenLimits { expires_ns: Some(TOKEN_LIFETIME_NS), uses: Some(1) };
     let invitation =
         context::block_on(async { Ok(node.engine().swarm().await?.create_limited_token(role, limits).await?) })?;
-    let joined = install_and_join(args, &invitation, binary.as_ref());
+    let joined = install_and_join(args, &invitation, binary.as_ref(), key.as_ref());
     if joined.is_err() {
         // If this fails too, the token expires.
         context::block_on(revoke_join_token(node, &invitation.token)).ok();
+        ensure!(
+            !has_joined(node, args),
+            "{name} is in the swarm, but does not work properly (see above). Fix the cause and run this again"
+        );
     }
     joined.map(|()| 0)
+}
+
+fn list_members(node: &Node) -> Result<Vec<Member>> {
+    context::block_on(async { Ok(node.engine().swarm().await?.list_nodes(&ListNodes::default()).await?) })
+}
+
+fn has_joined(node: &Node, args: &Add) -> bool {
+    let Ok(host) = probe_remote_host(args) else { return false };
+    list_members(node).is_ok_and(|members| members.iter().any(|member| member.id == host.node_id))
+}
+
+/// Fails unless both the host and the managers say that this member works.
+fn check_member(node: &Node, args: &Add, id: &str, role: Role) -> Result<()> {
+    let failure = format!("{} is in the swarm, but does not work properly", args.destination.host);
+    let timeout = args.check.check_timeout.map_or("10s".to_owned(), |timeout| format!("{timeout}ns"));
+    let arguments = [installer_flag(args), if args.check.no_check { "" } else { &timeout }];
+    let status = build_ssh_command(args, CHECK_MEMBER, &arguments).stdin(Stdio::null()).status().context(NO_SSH)?;
+    ensure!(status.code() != Some(SSH_FAILED), "ssh lost the connection to {}", args.destination.host);
+    ensure!(status.success(), "{failure} (see above)");
+    let member =
+        list_members(node)?.into_iter().find(|member| member.id == id).context("the node was removed meanwhile")?;
+    let state = member.status.state.unwrap_or_default();
+    ensure!(state == "ready", "{failure}: its status is {state}. Run `skep info` there");
+    let reachability = member.manager_status.and_then(|status| status.reachability);
+    ensure!(
+        role == Role::Worker || reachability.as_deref() == Some("reachable"),
+        "{failure}: the other managers do not reach it. Open its manager port (2377/tcp by default), and run `skep info` there"
+    );
+    Ok(())
+}
+
+/// The binary to install; `None` if the host has a package.
+fn choose_binary(name: &str, host: &ProbedHost, release: Option<&Release>) -> Result<Option<Binary>> {
+    if host.is_packaged {
+        eprintln!("A package of skep is installed on {name}: using that.");
+        return Ok(None);
+    }
+    let Some(release) = release else {
+        let binary = read_own_binary(name, &host.architecture)?;
+        eprintln!("Copying the running binary to {name}; no signature was verified.");
+        return Ok(Some(binary));
+    };
+    if let Some(warning) = release.signature_warning() {
+        eprintln!("WARNING: {warning}");
+    }
+    Ok(Some(release.binary(&host.architecture)?))
+}
+
+fn installer_flag(args: &Add) -> &'static str {
+    if args.no_firewall { "--no-firewall" } else { "" }
 }
 
 fn probe_remote_host(args: &Add) -> Result<ProbedHost> {
@@ -117,6 +200,7 @@ fn probe_remote_host(args: &Add) -> Result<ProbedHost> {
             .with_context(|| format!("{name} did not run the command that ssh sent"))?,
         is_packaged: value("skep-packaged=").is_some(),
         node_id: value("skep-node=").unwrap_or_default(),
+        swarm_error: value("skep-error=").unwrap_or_default(),
     })
 }
 
@@ -131,16 +215,24 @@ fn read_own_binary(name: &str, architecture: &str) -> Result<Binary> {
     Ok(Binary::new(std::fs::read("/proc/self/exe").context("cannot read this binary")?))
 }
 
-fn install_and_join(args: &Add, invitation: &JoinInfo, binary: Option<&Binary>) -> Result<()> {
-    let mut arguments = vec![binary.map_or("", |binary| &binary.sha256)];
+fn install_and_join(
+    args: &Add,
+    invitation: &JoinInfo,
+    binary: Option<&Binary>,
+    key: Option<&ReleaseKey>,
+) -> Result<()> {
+    let timeout = args.check.check_timeout.map(|timeout| format!("--check-timeout={timeout}ns")).unwrap_or_default();
+    let check = if args.check.no_check { "--no-check" } else { &timeout };
+    let mut arguments = vec![binary.map_or("", |binary| &binary.sha256), installer_flag(args), check, RELEASE_KEY_PATH];
     arguments.extend(args.advertise_addr.iter().flat_map(|address| ["--advertise-addr", address.as_str()]));
     arguments.push(&invitation.address);
     let mut child =
         build_ssh_command(args, INSTALL_AND_JOIN, &arguments).stdin(Stdio::piped()).spawn().context(NO_SSH)?;
     if let Some(mut input) = child.stdin.take() {
         let content = binary.map_or(&[][..], |binary| &binary.content);
+        let key = key.map(ReleaseKey::to_base64).unwrap_or_default();
         // A broken pipe means that the other side has failed, and has printed why.
-        writeln!(input, "{}", invitation.token).and_then(|()| input.write_all(content)).ok();
+        writeln!(input, "{}\n{key}", invitation.token).and_then(|()| input.write_all(content)).ok();
     }
     let status = child.wait().context("cannot wait for ssh")?;
     ensure!(status.success(), "{} was not added (see above). Fix the cause and run this again", args.destination.host);

@@ -1,6 +1,7 @@
 //! `skep swarm …`: creates, joins, leaves and configures a swarm.
 
 mod ca;
+mod join;
 mod lock;
 mod proxy;
 mod recover;
@@ -11,12 +12,12 @@ mod upgrade;
 use anyhow::{Result, anyhow};
 use skep_engine::docker::mount::Driver;
 use skep_engine::docker::swarm::{
-    CaConfig, Dispatcher, ExternalCa, InitRequest, JoinRequest, Orchestration, Raft, SwarmSpec, TaskDefaults,
+    CaConfig, Dispatcher, ExternalCa, InitRequest, Orchestration, Raft, SwarmSpec, TaskDefaults,
 };
 use skep_engine::swarm::start::AgentProgram;
 use skep_engine::swarm::{Founded, PlacementStrategy, SwarmChange};
 
-use crate::args::swarm::{Command, Init, Join, Leave, Settings, Update};
+use crate::args::swarm::{Command, Init, Leave, Settings, Update};
 use crate::commands::service::spec;
 use crate::context::{self, Node};
 use crate::format::output;
@@ -25,8 +26,9 @@ use crate::format::output;
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
         Command::Ca(args) => ca::show_or_rotate_ca(node, &args),
+        Command::Check(args) => join::check_swarm(node, &args),
         Command::Init(args) => init_swarm(node, &args),
-        Command::Join(args) => join_swarm(node, args),
+        Command::Join(args) => join::join_swarm(node, args),
         Command::JoinToken(args) => tokens::run_join_token_command(node, &args),
         Command::Leave(args) => leave_swarm(node, &args),
         Command::Recover(args) => recover::recover_from_quorum_loss(node, args),
@@ -88,6 +90,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
     if is_recovery {
         recover::print_backup_advice(node);
     }
+    join::print_warnings(&node.engine().diagnose_firewall());
     print_init_result(&founded)
 }
 
@@ -130,23 +133,6 @@ fn format_join_instructions(role: &str, token: &str, address: &str) -> String {
     format!(
         "To add a {role} to this swarm, run the following command:\n\n    skep swarm join --token {token} {address}\n"
     )
-}
-
-fn join_swarm(node: &Node, args: Join) -> Result<i32> {
-    let request = JoinRequest {
-        listen_addr: args.listen_addr,
-        advertise_addr: args.advertise_addr.unwrap_or_default(),
-        data_path_addr: args.data_path_addr.unwrap_or_default(),
-        remote_addrs: Some(vec![args.remote]),
-        join_token: args.token.unwrap_or_default(),
-        availability: args.availability,
-        advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
-        ..JoinRequest::default()
-    };
-    let program = agent_launch_settings(node)?;
-    let role = context::block_on(async { Ok(node.engine().swarm_join(&request, &program).await?) })?;
-    output::print_line(format!("This node joined a swarm as a {}.", role.word()))?;
-    Ok(0)
 }
 
 fn leave_swarm(node: &Node, args: &Leave) -> Result<i32> {

@@ -1,0 +1,243 @@
+//! Turns the results of the probes into causes and remedies.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use skep_cluster::api::{ProbeCallerResponse, ProbedNode};
+use skep_net::{Finding, TunnelState};
+
+use super::{ConnectivityReport, data_path_address};
+use crate::client::Role;
+
+const NODE_PORT: &str = "7946/tcp";
+const SEE_AGENT: &str = "see `skep info` and the agent's log on this node";
+
+/// The results of one attempt.
+#[derive(Debug, Default)]
+pub(super) struct Observation {
+    pub probe: ProbeCallerResponse,
+    pub tunnels: BTreeMap<Ipv4Addr, TunnelState>,
+    pub tunnel_error: Option<String>,
+    /// Whether the leader's datagrams arrive, if that was tested.
+    pub receives_udp: Option<bool>,
+    /// The managers see this node at an address that it does not have.
+    pub is_behind_nat: bool,
+    pub is_active: bool,
+    /// The keys on disk follow the swarm's autolock setting.
+    pub has_locked_keys: bool,
+    pub agent_error: String,
+}
+
+impl Observation {
+    pub(super) fn tunnel_to(&self, peer: &ProbedNode) -> Option<TunnelState> {
+        self.tunnels.get(&data_path_address(peer)?).copied()
+    }
+
+    pub(super) fn assess(&self) -> ConnectivityReport {
+        let probe = &self.probe;
+        let mut problems: Vec<Finding> = self.membership_problem().into_iter().collect();
+        if let Some(leader) = &probe.leader {
+            let inbound = self.inbound_problem(leader);
+            // A wrong address explains all that follows. If the leader gets through, the address is right.
+            if let Some(cause) = self.address_problem(leader).filter(|_| inbound.is_some()) {
+                problems.insert(0, cause);
+            }
+            problems.extend(inbound);
+            problems.extend(self.peer_problems(leader, self.receives_udp));
+        }
+        let others: Vec<Vec<Finding>> = probe.others.iter().map(|peer| self.peer_problems(peer, None)).collect();
+        let is_isolated_leader = probe.leader.is_none() && others.iter().all(|findings| !findings.is_empty());
+        let mut warnings: Vec<Finding> = others.into_iter().flatten().collect();
+        if is_isolated_leader {
+            problems.append(&mut warnings);
+        }
+        warnings.extend(probe.leader.iter().chain(&probe.others).filter_map(|peer| self.mtu_warning(peer)));
+        if !probe.has_ingress_network {
+            warnings.push(Finding::new(
+                "the tunnel was not checked, because the swarm has no ingress network",
+                "run `skep network doctor` once this node has tasks on an overlay",
+            ));
+        }
+        ConnectivityReport { role: if probe.is_manager { Role::Manager } else { Role::Worker }, problems, warnings }
+    }
+
+    fn membership_problem(&self) -> Option<Finding> {
+        let probe = &self.probe;
+        let cause = if self.agent_error.is_empty() { String::new() } else { format!(": {}", self.agent_error) };
+        if probe.is_manager && !probe.is_reachable_voter {
+            let port = probe.advertise_addr.rsplit(':').next().unwrap_or_default();
+            let remedy = format!("if they cannot connect, {}", self.open_here(&format!("{port}/tcp")));
+            Some(Finding::new(format!("this manager is not in the other managers' quorum{cause}"), remedy))
+        } else if !probe.is_ready || !self.is_active {
+            Some(Finding::new(format!("this node is not ready{cause}"), SEE_AGENT))
+        } else if probe.is_manager && !self.has_locked_keys {
+            Some(Finding::new("this manager's keys are not encrypted with the swarm's unlock key yet", SEE_AGENT))
+        } else {
+            None
+        }
+    }
+
+    fn address_problem(&self, leader: &ProbedNode) -> Option<Finding> {
+        let (advertised, source) = (&self.probe.caller.as_ref()?.data_path_addr, &self.probe.source_addr);
+        if *advertised == leader.data_path_addr {
+            return Some(Finding::new(
+                format!("this node and {} both advertise {advertised}", leader.hostname),
+                "give each node an --advertise-addr on a network that they share",
+            ));
+        }
+        // Tunnels are IPv4.
+        if advertised.is_empty() || advertised == source || source.parse::<Ipv4Addr>().ok()?.is_loopback() {
+            return None;
+        }
+        let mismatch = format!("it advertises {advertised}, but the managers see it as {source}");
+        let rejoin = format!("leave the swarm and join again with --advertise-addr {source}");
+        Some(match self.is_behind_nat {
+            true => Finding::new(
+                format!("this node is behind NAT: {mismatch}"),
+                format!("forward the ports below, then {rejoin}; or connect the nodes by a VPN"),
+            ),
+            false => Finding::new(
+                format!("this node may use the wrong address: {mismatch}"),
+                format!("if the other nodes have no route to {advertised}, {rejoin} and no other --data-path-addr"),
+            ),
+        })
+    }
+
+    fn inbound_problem(&self, leader: &ProbedNode) -> Option<Finding> {
+        let error = Some(&self.probe.caller.as_ref()?.node_port_error).filter(|error| !error.is_empty())?;
+        let problem = format!("{} cannot reach {NODE_PORT} on this node: {error}", label(leader));
+        Some(Finding::new(problem, self.open_here(NODE_PORT)))
+    }
+
+    fn peer_problems(&self, peer: &ProbedNode, receives_udp: Option<bool>) -> Vec<Finding> {
+        let node_port = (!peer.node_port_error.is_empty()).then(|| {
+            Finding::new(
+                format!("this node cannot reach {NODE_PORT} on {}: {}", label(peer), peer.node_port_error),
+                format!("{}, and check that node's --advertise-addr", open_on(NODE_PORT, &peer.hostname)),
+            )
+        });
+        let tunnel = self.tunnel_problem(peer, receives_udp).filter(|_| self.probe.has_ingress_network);
+        node_port.into_iter().chain(tunnel).map(|finding| about_peer(finding, peer)).collect()
+    }
+
+    fn tunnel_problem(&self, peer: &ProbedNode, receives_udp: Option<bool>) -> Option<Finding> {
+        let (name, port) = (label(peer), format!("{}/udp", self.probe.data_path_port));
+        let reported = Some(self.probe.ingress_error.as_str()).filter(|error| !error.is_empty());
+        let (cause, remedy) = match (self.tunnel_to(peer), reported, receives_udp) {
+            (Some(TunnelState::Silent), None, Some(false)) => {
+                (format!("its packets do not reach {port} on this node"), self.open_here(&port))
+            }
+            (Some(TunnelState::Silent), None, Some(true)) => (
+                format!("its packets arrive here, but it does not answer those to its {port}"),
+                open_on(&port, &peer.hostname),
+            ),
+            (Some(TunnelState::Silent), None, None) => ("pings get no reply".to_owned(), open_on(&port, "both nodes")),
+            (Some(TunnelState::Silent) | None, ..) => (
+                reported
+                    .or(self.tunnel_error.as_deref())
+                    .unwrap_or("the ingress network does not lead there")
+                    .to_owned(),
+                "see `skep network doctor` here, and `skep network inspect ingress` on a manager".to_owned(),
+            ),
+            (Some(_), ..) => return None,
+        };
+        Some(Finding::new(format!("the tunnel to {name} does not work: {cause}"), remedy))
+    }
+
+    fn mtu_warning(&self, peer: &ProbedNode) -> Option<Finding> {
+        (self.tunnel_to(peer)? == TunnelState::SmallPacketsOnly).then(|| {
+            let problem = format!("only small packets pass through the tunnel to {}", label(peer));
+            about_peer(Finding::new(problem, "give the links between the nodes one MTU"), peer)
+        })
+    }
+
+    fn open_here(&self, port: &str) -> String {
+        match self.is_behind_nat {
+            true => format!("forward {port} from {} to this node, and open it here", self.probe.source_addr),
+            false => open_on(port, "this node"),
+        }
+    }
+}
+
+fn open_on(port: &str, host: &str) -> String {
+    format!("open {port} on {host} (see `skep system check` there) and in any firewall on the way")
+}
+
+fn about_peer(finding: Finding, peer: &ProbedNode) -> Finding {
+    Finding { silent_node: data_path_address(peer), ..finding }
+}
+
+fn label(peer: &ProbedNode) -> String {
+    format!("{} ({})", peer.hostname, peer.data_path_addr)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(number: u8) -> ProbedNode {
+        let (hostname, data_path_addr) = (format!("node{number}"), format!("10.0.0.{number}"));
+        ProbedNode { hostname, data_path_addr, ..ProbedNode::default() }
+    }
+
+    /// The report of node2, whose leader is node1, after a change to a healthy state.
+    fn report(change: impl FnOnce(&mut Observation)) -> ConnectivityReport {
+        let probe = ProbeCallerResponse {
+            leader: Some(node(1)),
+            caller: Some(node(2)),
+            others: vec![node(3)],
+            source_addr: "10.0.0.2".to_owned(),
+            advertise_addr: "10.0.0.2:2399".to_owned(),
+            data_path_port: 7789,
+            has_ingress_network: true,
+            is_ready: true,
+            ..ProbeCallerResponse::default()
+        };
+        let tunnels = [1, 3].map(|number| (Ipv4Addr::new(10, 0, 0, number), TunnelState::Working)).into();
+        let mut observation = Observation { probe, tunnels, is_active: true, ..Observation::default() };
+        change(&mut observation);
+        observation.assess()
+    }
+
+    fn counts(change: impl FnOnce(&mut Observation)) -> (usize, usize) {
+        let report = report(change);
+        (report.problems.len(), report.warnings.len())
+    }
+
+    #[test]
+    fn a_fault_towards_another_node_is_a_warning_unless_the_leader_reaches_none() {
+        assert_eq!(counts(|_| ()), (0, 0));
+        let silence = |it: &mut Observation| it.tunnels.extend([(Ipv4Addr::new(10, 0, 0, 3), TunnelState::Silent)]);
+        assert_eq!(counts(silence), (0, 1));
+        let as_leader = |it: &mut Observation| {
+            silence(it);
+            it.probe.leader = None;
+        };
+        assert_eq!(counts(as_leader), (1, 0));
+    }
+
+    #[test]
+    fn a_missing_tunnel_is_a_problem_only_if_the_swarm_has_an_ingress_network() {
+        assert_eq!(counts(|it| it.tunnels.clear()), (1, 1));
+        assert_eq!(counts(|it| (it.tunnels, it.probe.has_ingress_network) = (BTreeMap::new(), false)), (0, 1));
+    }
+
+    #[test]
+    fn an_address_is_blamed_only_if_the_leader_cannot_reach_it() {
+        assert_eq!(counts(|it| it.probe.caller = Some(node(9))), (0, 0));
+        let unreachable = |number| {
+            let caller = ProbedNode { node_port_error: "timeout".to_owned(), ..node(number) };
+            report(|it| it.probe.caller = Some(caller)).format_problems()
+        };
+        assert!(unreachable(9).contains("--advertise-addr 10.0.0.2"));
+        assert!(unreachable(1).contains("both advertise 10.0.0.1"));
+        assert!(!unreachable(2).contains("advertise"));
+    }
+
+    #[test]
+    fn a_manager_must_vote_and_lock_its_keys() {
+        assert!(report(|it| it.probe.is_manager = true).format_problems().contains("open 2399/tcp on this node"));
+        let voter = report(|it| (it.probe.is_manager, it.probe.is_reachable_voter) = (true, true));
+        assert!(voter.format_problems().contains("unlock key"));
+    }
+}

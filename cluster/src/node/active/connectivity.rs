@@ -1,0 +1,144 @@
+//! The `Connectivity` service: the leader connects back to a node, and that node's agent connects to its peers.
+//!
+//! Invariant: **the leader probes only the address that the caller has registered**, never one from the request.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tonic::{Request, Response, Status};
+
+use super::ActiveNode;
+use crate::api::connectivity_client::ConnectivityClient;
+use crate::api::connectivity_server::{Connectivity, ConnectivityServer};
+use crate::api::{ProbeCallerRequest, ProbeCallerResponse, ProbedNode};
+use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeRole, NodeState};
+use crate::node::manager::ManagerDeps;
+use crate::node::node_link::NodeDialer;
+use crate::raft::RaftNode;
+use crate::store::{Store, View};
+use crate::transport::{Caller, ConnectionKind};
+
+/// How many nodes besides the leader are probed, so that a join costs the same in a large swarm.
+const SAMPLE_SIZE: usize = 8;
+/// A datagram may be lost.
+const MARKER_COPIES: usize = 3;
+
+#[tonic::async_trait]
+impl Connectivity for ActiveNode {
+    async fn probe_caller(
+        &self,
+        request: Request<ProbeCallerRequest>,
+    ) -> Result<Response<ProbeCallerResponse>, Status> {
+        let request = request.into_inner();
+        let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await;
+        let mut client = ConnectivityClient::new(channel.map_err(|error| Status::unavailable(error.to_string()))?);
+        let response = self.clock().timeout(self.config.timing.request_timeout(), client.probe_caller(request)).await;
+        let mut response = response.map_err(|_| Status::unavailable("no manager responded in time"))??.into_inner();
+        response.advertise_addr.clone_from(&self.state().advertise_addr);
+        let dialer = self.node_dialer();
+        let mut probes = Vec::new();
+        for peer in response.leader.iter_mut().chain(&mut response.others) {
+            probes.push(probe_node_port(&dialer, peer, request.timeout_ms));
+        }
+        join_all(probes).await;
+        Ok(Response::new(response))
+    }
+}
+
+/// The leader's side of the service.
+pub(in crate::node) struct LeaderProbe {
+    raft: Arc<RaftNode>,
+    dialer: NodeDialer,
+    leader_id: String,
+}
+
+impl LeaderProbe {
+    pub(in crate::node) fn server(raft: &Arc<RaftNode>, parts: &ManagerDeps) -> ConnectivityServer<Self> {
+        let clock = parts.surroundings.clock.clone();
+        let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock };
+        ConnectivityServer::new(Self { raft: raft.clone(), dialer, leader_id: parts.state.node_id.clone() })
+    }
+
+    fn is_reachable_voter(&self, node: &Node) -> bool {
+        let voter = self.raft.members().into_iter().find(|member| member.voter && node.id == member.node_id);
+        let is_reachable = |raft_id| raft_id == self.raft.id() || self.raft.is_member_reachable(raft_id);
+        node.manager_status.is_some() && voter.is_some_and(|voter| is_reachable(voter.raft_id))
+    }
+
+    fn describe(&self, view: &View, node: &Node) -> ProbeCallerResponse {
+        let ingress = view.networks().values().find(|network| network.spec.ingress && !network.pending_delete);
+        let failure = ingress.and_then(|network| node.network_report.as_ref()?.failures.get(network.id.as_str()));
+        let port = view.cluster().map(|cluster| cluster.data_path_port).filter(|port| *port != 0);
+        let others = view.nodes().values().filter(|other| other.id != node.id && other.id != self.leader_id);
+        // A host that has rejoined may still be listed as ready under its former ID.
+        let ready =
+            others.filter(|other| other.status.state == NodeState::Ready && other.data_path() != node.data_path());
+        ProbeCallerResponse {
+            leader: view.node(&self.leader_id).filter(|leader| leader.id != node.id).map(to_probed),
+            others: ready.take(SAMPLE_SIZE).map(|other| to_probed(other)).collect(),
+            data_path_port: port.unwrap_or(DATA_PATH_PORT_DEFAULT),
+            has_ingress_network: ingress.is_some(),
+            ingress_error: failure.cloned().unwrap_or_default(),
+            is_ready: node.status.state == NodeState::Ready,
+            is_manager: node.role == NodeRole::Manager,
+            is_reachable_voter: self.is_reachable_voter(node),
+            unlock_version: view.cluster().map_or(0, |cluster| cluster.unlock_version),
+            ..ProbeCallerResponse::default()
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Connectivity for LeaderProbe {
+    async fn probe_caller(
+        &self,
+        request: Request<ProbeCallerRequest>,
+    ) -> Result<Response<ProbeCallerResponse>, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let caller = caller.ok_or_else(|| Status::unauthenticated("the caller has no certificate"))?;
+        let ProbeCallerRequest { timeout_ms, marker } = request.into_inner();
+        let view = self.raft.view();
+        let node =
+            view.node(&caller.node_id).ok_or_else(|| Status::not_found("the caller is not a node of this swarm"))?;
+        let (mut response, mut probed) = (self.describe(&view, node), to_probed(node));
+        if let Some(leader) = response.leader.as_ref().filter(|_| marker != 0) {
+            // The caller reports a marker that could not be sent as one that did not arrive.
+            send_marker(marker, &leader.data_path_addr, &probed.data_path_addr, response.data_path_port);
+        }
+        if response.leader.is_some() {
+            probe_node_port(&self.dialer, &mut probed, timeout_ms).await;
+        }
+        response.caller = Some(probed);
+        response.source_addr = caller.addr.map(|addr| addr.ip().to_canonical().to_string()).unwrap_or_default();
+        Ok(Response::new(response))
+    }
+}
+
+fn to_probed(node: &Node) -> ProbedNode {
+    ProbedNode {
+        id: node.id.to_string(),
+        hostname: node.hostname().to_owned(),
+        data_path_addr: node.data_path().unwrap_or_default().to_owned(),
+        node_port_error: String::new(),
+    }
+}
+
+async fn probe_node_port(dialer: &NodeDialer, node: &mut ProbedNode, timeout_ms: u32) {
+    let connecting = dialer.connect(&node.id, &node.data_path_addr);
+    let result = dialer.clock.timeout(Duration::from_millis(timeout_ms.into()), connecting).await;
+    node.node_port_error = match result {
+        Ok(Ok(_)) => String::new(),
+        Ok(Err(status)) => status.message().to_owned(),
+        Err(_) => "the connection timed out".to_owned(),
+    };
+}
+
+/// Sends from the tunnel's source address, unless that belongs to a NAT router. Eight bytes cannot carry a VXLAN frame.
+fn send_marker(marker: u64, from: &str, to: &str, port: u32) -> Option<()> {
+    let (from, to) = (from.parse::<Ipv4Addr>().ok()?, (to.parse::<Ipv4Addr>().ok()?, u16::try_from(port).ok()?));
+    let socket = UdpSocket::bind((from, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))).ok()?;
+    socket.set_nonblocking(true).ok()?;
+    (0..MARKER_COPIES).try_for_each(|_| socket.send_to(&marker.to_be_bytes(), to).ok().map(drop))
+}

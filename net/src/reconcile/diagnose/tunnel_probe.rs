@@ -1,0 +1,100 @@
+//! Probes the tunnels to chosen nodes, and finds the direction in which one is blocked.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::remote_balancer_addresses;
+use crate::error::{Error, Result};
+use crate::kernel::ping::ping_targets_within;
+use crate::net::Net;
+use crate::plan;
+use crate::reconcile::linux::Linux;
+
+const UDP_HEADER: usize = 8;
+
+/// The result of pinging a node through the tunnel. A reply proves both directions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum TunnelState {
+    /// No reply came.
+    Silent,
+    /// Packets of the network's MTU are lost.
+    SmallPacketsOnly,
+    /// Packets of every size pass.
+    Working,
+}
+
+impl Net {
+    /// Pings the nodes with these data path addresses through the ingress network. Omits those that it does not lead to
+    /// yet. Blocks.
+    ///
+    /// # Errors
+    /// The node's record cannot be read, or the network's namespace is missing.
+    pub fn probe_tunnels(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
+        self.in_host_netns(|| {
+            let mut states = BTreeMap::new();
+            let record = {
+                // A ping into a half-configured tunnel would wait a second for the next ARP request.
+                let _lock = self.paths.acquire_lock()?;
+                self.load_node_record()?
+            };
+            let Some(record) = record else { return Ok(states) };
+            let Some(ingress) = record.intent.networks.iter().find(|network| network.ingress) else {
+                return Ok(states);
+            };
+            let mut balancers = remote_balancer_addresses(&record, ingress);
+            balancers.retain(|(node, _)| nodes.contains(node));
+            let targets: Vec<Ipv4Addr> = balancers.iter().map(|(_, balancer)| *balancer).collect();
+            let (namespace, mtu) = (plan::balancer_namespace(ingress), record.overlay_mtu(ingress));
+            let replies = Linux::new(&self.paths)
+                .run_in_namespace(&namespace, || ping_targets_within(&targets, mtu, timeout))?
+                .map_err(|source| Error::Observe { what: "ping replies", place: namespace.to_string(), source })?;
+            for (node, balancer) in balancers {
+                let state = match replies.get(&balancer) {
+                    None => TunnelState::Silent,
+                    Some(reply) if reply.large => TunnelState::Working,
+                    Some(_) => TunnelState::SmallPacketsOnly,
+                };
+                // A host that has rejoined also has the dead balancer of its former ID.
+                let best = states.entry(node).or_insert(state);
+                *best = state.max(*best);
+            }
+            Ok(states)
+        })
+    }
+}
+
+/// Watches for a datagram from one host. The kernel's VXLAN socket holds the port, so this uses a raw socket, which gets
+/// a copy of each datagram that has passed the firewall.
+#[derive(Debug)]
+pub struct MarkerListener(UdpSocket);
+
+impl MarkerListener {
+    /// Starts collecting the datagrams from `sender`.
+    ///
+    /// # Errors
+    /// The socket cannot be opened, or there is no route to the sender.
+    pub fn open(sender: Ipv4Addr) -> io::Result<Self> {
+        let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::UDP))?);
+        socket.connect((sender, 0))?;
+        Ok(Self(socket))
+    }
+
+    /// Whether a datagram with just this marker has arrived, or does within `timeout`. Blocks.
+    pub fn receives(&self, marker: u64, timeout: Duration) -> bool {
+        let (deadline, mut packet) = (Instant::now() + timeout, [0; 128]);
+        // A timeout of zero is an error, which ends the loop.
+        while self.0.set_read_timeout(Some(deadline.saturating_duration_since(Instant::now()))).is_ok() {
+            let Ok(length) = self.0.recv(&mut packet) else { continue };
+            let payload = usize::from(packet[0] & 0xf) * 4 + UDP_HEADER;
+            if packet.get(payload..length) == Some(&marker.to_be_bytes()[..]) {
+                return true;
+            }
+        }
+        false
+    }
+}
