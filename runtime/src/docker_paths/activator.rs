@@ -29,11 +29,14 @@ const CHECK_INTERVAL_MS: u16 = 250;
 /// The shortest time between two starts of the API.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Creates the container's socket and starts its activator. The socket has the group and mode of the host's, `source`, if that exists.
+/// Creates the container's socket and starts its activator. The socket has the group and mode of `source` only if that is skep's.
 pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> Result<()> {
     let paths = roots.container_paths(id);
     let path = paths.api_socket();
-    let like = fs::metadata(source).ok().filter(|found| !found.is_dir());
+    if let Some(warning) = roots.replaced_socket_warning(source) {
+        tracing::warn!(container.id = %id, "{warning}");
+    }
+    let like = fs::metadata(source).ok().filter(|found| !found.is_dir() && roots.is_skep_socket(source));
     let (group, mode) =
         like.map_or_else(|| (docker_group_id(), 0o660), |found| (Some(found.gid()), found.mode() & 0o777));
     files::remove_file(&path)?;

@@ -6,6 +6,8 @@ pub(crate) mod activator;
 pub(crate) mod installed_api;
 
 use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
@@ -39,11 +41,14 @@ impl Roots {
         }
     }
 
-    /// A warning if `source` is one of Docker's paths and Docker still uses it, so that a container would not see skep there.
+    /// A warning if `source` is one of Docker's paths and Docker still uses it, so that a container would not see skep there,
+    /// or if skep's API replaces the socket of a stopped program.
     #[must_use]
     pub fn docker_path_warning(&self, source: &Path, read_only: bool) -> Option<String> {
-        if self.resolve_bind_source(source, read_only) != Source::Host || in_user_namespace() {
-            return None;
+        match self.resolve_bind_source(source, read_only) {
+            Source::ApiSocket => return self.replaced_socket_warning(source),
+            Source::Host if !in_user_namespace() => {}
+            _ => return None,
         }
         let (problem, own) = match self.translate_docker_data_path(source, read_only) {
             Some(own) if own.exists() && own != source => ("holds Docker's data, not skep's", own),
@@ -57,6 +62,18 @@ impl Roots {
         ))
     }
 
+    /// `source` resolves to the API socket. The stopped program may be a proxy that allows less than the API does.
+    fn replaced_socket_warning(&self, source: &Path) -> Option<String> {
+        let is_socket = fs::metadata(source).is_ok_and(|found| found.file_type().is_socket());
+        (is_socket && !self.is_skep_socket(source)).then(|| {
+            format!(
+                "{} is the socket of a program that is not running, so the container gets skep's unrestricted API instead. \
+                 If Docker has left it, remove it. If it is a filtering proxy's, give that proxy another path.",
+                source.display()
+            )
+        })
+    }
+
     fn api_socket(&self) -> PathBuf {
         self.run_root.join("docker.sock")
     }
@@ -66,12 +83,15 @@ impl Roots {
         if source.extension().is_none_or(|extension| extension != "sock") || in_user_namespace() {
             return false;
         }
+        self.is_skep_socket(source) || (is_docker_socket(source) && has_no_listener(source))
+    }
+
+    fn is_skep_socket(&self, source: &Path) -> bool {
         // `skep api` lists the sockets of its --listen flags there.
         let others = fs::read_to_string(self.run_root.join("docker-sockets")).unwrap_or_default();
         let own: Vec<PathBuf> = others.lines().map(PathBuf::from).chain([self.api_socket()]).collect();
         let spellings = [Some(source.to_owned()), fs::read_link(source).ok(), fs::canonicalize(source).ok()];
-        let is_own = spellings.into_iter().flatten().any(|path| own.contains(&path));
-        is_own || (is_docker_socket(source) && UnixStream::connect(source).is_err())
+        spellings.into_iter().flatten().any(|path| own.contains(&path))
     }
 
     /// The equivalent of a path in Docker's data directory. The whole directory has one only if it is mounted read-only: a nested
@@ -81,6 +101,12 @@ impl Roots {
         let has_same_layout = rest.starts_with("volumes") || rest.starts_with("containers");
         (has_same_layout || (read_only && rest == Path::new(""))).then(|| self.root.join(rest))
     }
+}
+
+/// Other failures, such as a denial by a security module, do not show that the socket is unused.
+fn has_no_listener(socket: &Path) -> bool {
+    UnixStream::connect(socket)
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
 }
 
 fn is_docker_socket(source: &Path) -> bool {

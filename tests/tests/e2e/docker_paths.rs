@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
+use std::os::unix::net::UnixListener;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -98,6 +99,18 @@ fn dockers_volume_directory_is_skeps_unless_docker_uses_it() {
     let theirs = on_own_host(node, "mkdir -p /var/lib/docker/volumes/theirs", &list);
     assert!(theirs.stderr.contains(&format!("mount {}/volumes instead", node.root.display())), "{}", theirs.stderr);
     assert_eq!(theirs.ok(), "theirs");
+}
+
+#[test]
+fn a_stopped_programs_socket_is_replaced_with_a_warning_and_without_its_mode() {
+    let lab = Lab::new(1).unwrap();
+    let socket = lab.directory().join("proxy.sock");
+    skep_tests::program::stop_listening(UnixListener::bind(&socket).unwrap()).unwrap();
+    let prepare = format!("mount -t tmpfs none /run; chmod 666 {0}; ln -s {0} /run/docker.sock", socket.display());
+    let stat = ["run", "--rm", "--network", "none", "-v", "/run/docker.sock:/s", "busybox", "stat", "-c", "%a", "/s"];
+    let finished = on_own_host(lab.node(1), &prepare, &stat);
+    assert!(finished.stderr.contains("unrestricted API"), "{finished}");
+    assert_eq!(finished.ok(), "660");
 }
 
 #[test]
