@@ -4,6 +4,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "types.proto",
         "control.proto",
+        "connectivity.proto",
         "node.proto",
         "volumes.proto",
         "backups.proto",

@@ -9,13 +9,15 @@ use crate::parse::proxy;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Print the root certificate of the internal CA
+    /// Print or rotate the root certificate of the internal CA
     Ca(Ca),
     /// Fetch the access log of this node's proxy
     Logs(Logs),
     /// List routes
     #[command(visible_alias = "list")]
     Ls(List),
+    /// Replace the keys and certificates of hosts
+    Renew(Renew),
     /// Retry a failed certificate order now
     Retry(Retry),
 }
@@ -23,7 +25,11 @@ pub(crate) enum Command {
 /// `route ca`
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
-pub(crate) struct Ca {}
+pub(crate) struct Ca {
+    /// Replace the root and its certificates at once; clients need the new root
+    #[arg(long)]
+    pub rotate: bool,
+}
 
 /// `route logs`
 #[derive(Debug, Args)]
@@ -48,6 +54,24 @@ pub(crate) struct List {
     /// Do not truncate output
     #[arg(long)]
     pub no_trunc: bool,
+}
+
+/// `route renew`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] [HOST...]")]
+pub(crate) struct Renew {
+    /// Renew all certificates, and discard those of removed routes
+    #[arg(short, long)]
+    pub all: bool,
+    /// Deactivate the ACME account, and order with a new one (requires --all)
+    #[arg(long)]
+    pub new_account: bool,
+    /// First have the ACME server revoke the current certificates as compromised
+    #[arg(long)]
+    pub revoke: bool,
+    /// The host names of the certificates
+    #[arg(value_name = "HOST")]
+    pub hosts: Vec<String>,
 }
 
 /// `route retry`

@@ -1,13 +1,13 @@
-//! `skep route …`: lists HTTP routes, and shows their CA and the access log.
+//! `skep route …`: lists HTTP routes, replaces their keys, and shows their CA and the access log.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_common::human::duration;
-use skep_engine::swarm::routes::ListedRoute;
+use skep_engine::swarm::routes::{KeyOutcome, ListedRoute, RenewKeys};
 
 use super::container::logs::parse_tail;
-use crate::args::route::{Command, List as ListFlags, Logs};
+use crate::args::route::{Command, List as ListFlags, Logs, Renew};
 use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::{self, List};
@@ -19,18 +19,44 @@ const NAME_WIDTH: usize = 60;
 /// Runs a `route` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
-        Command::Ca(_) => {
-            let pem = context::block_on(async { Ok(node.engine().swarm().await?.route_ca().await?) })?;
+        Command::Ca(args) => {
+            let pem = context::block_on(async {
+                let swarm = node.engine().swarm().await?;
+                Ok(if args.rotate { swarm.rotate_route_ca().await? } else { swarm.route_ca().await? })
+            })?;
             output::print_line(pem.trim_end())?;
         }
         Command::Logs(args) => print_access_log(node, &args)?,
         Command::Ls(args) => list_routes(node, &args)?,
+        Command::Renew(args) => return renew_keys(node, args),
         Command::Retry(args) => {
             context::block_on(async { Ok(node.engine().swarm().await?.retry_certificate(&args.host).await?) })?;
             output::print_line(&args.host)?;
         }
     }
     Ok(0)
+}
+
+fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
+    ensure!(args.all == args.hosts.is_empty(), "name the hosts to renew, or use --all, but not both");
+    ensure!(
+        args.all || !args.new_account,
+        "--new-account requires --all: a new account cannot revoke older certificates"
+    );
+    let mut options = RenewKeys::default();
+    (options.hosts, options.revoke, options.new_account) = (args.hosts, args.revoke, args.new_account);
+    let mut code = 0;
+    let mut report = |name: &str, outcome| match (&outcome, args.all) {
+        (KeyOutcome::NotRevocable, _) | (KeyOutcome::InSecret(_), true) => eprintln!("WARNING: {name}: {outcome}"),
+        (KeyOutcome::Failed(_) | KeyOutcome::InSecret(_), _) => {
+            eprintln!("Error: {name}: {outcome}");
+            code = 1;
+        }
+        // A failed write must not stop the command between a revocation and its renewal.
+        _ => code |= i32::from(output::print_line(format!("{name}: {outcome}")).is_err()),
+    };
+    context::block_on(async { Ok(node.engine().swarm().await?.renew_route_keys(&options, &mut report).await?) })?;
+    Ok(code)
 }
 
 fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
@@ -59,15 +85,15 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     };
     list.print(format, args.list.quiet.then_some("Route"))?;
     for warning in &listed.warnings {
-        eprintln!("WARNING: {}", single_line(warning));
+        eprintln!("WARNING: {warning}");
     }
     Ok(())
 }
 
 fn route_row(route: &ListedRoute, truncates: bool, now: Timestamp) -> Value {
     json!({
-        "Route": human::ellipsis(&single_line(&route.name), if truncates { NAME_WIDTH } else { usize::MAX }),
-        "Host": single_line(&route.host),
+        "Route": human::ellipsis(&route.name, if truncates { NAME_WIDTH } else { usize::MAX }),
+        "Host": route.host,
         "Service": route.service,
         "Port": route.port.map(|port| port.to_string()).unwrap_or_default(),
         "Target": route.port.map_or_else(|| route.service.clone(), |port| format!("{}:{port}", route.service)),
@@ -75,7 +101,7 @@ fn route_row(route: &ListedRoute, truncates: bool, now: Timestamp) -> Value {
         "TLS": route.tls,
         "Expires": route.expires_at.map(|time| format_expiry(time, now)).unwrap_or_default(),
         "ExpiresAt": route.expires_at.map(|time| format!("{time:.0}")).unwrap_or_default(),
-        "Error": single_line(&route.error),
+        "Error": route.error,
     })
 }
 
@@ -86,11 +112,6 @@ fn format_expiry(time: Timestamp, now: Timestamp) -> String {
     }
 }
 
-/// Labels and ACME servers supply some of the text, which must not break the table or control the terminal.
-fn single_line(text: &str) -> String {
-    text.replace(char::is_control, " ")
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -99,9 +120,9 @@ mod tests {
     #[test]
     fn names_are_truncated_but_errors_are_not() {
         let long = "x".repeat(500);
-        let route = ListedRoute { name: long.clone(), error: format!("a\n\x1b{long}"), ..ListedRoute::default() };
+        let route = ListedRoute { name: long.clone(), error: long.clone(), ..ListedRoute::default() };
         let row = |truncates| route_row(&route, truncates, Timestamp::UNIX_EPOCH);
-        assert_eq!(row(true)["Error"], format!("a  {long}"));
+        assert_eq!(row(true)["Error"], long);
         assert!(row(true)["Route"] != long && row(false)["Route"] == long);
     }
 

@@ -10,7 +10,7 @@ use super::{store_error, x509};
 use crate::api::{RouteAuthority, RouteCertificate, StoreAction};
 use crate::env::Clock;
 use crate::error::Error;
-use crate::store::{Store, create};
+use crate::store::{Store, View, create};
 
 /// Concurrent callers all get the CA that was stored first.
 pub(super) async fn load_or_create_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Arc<RouteAuthority>, Error> {
@@ -18,12 +18,27 @@ pub(super) async fn load_or_create_ca(store: &dyn Store, clock: &dyn Clock) -> R
     if let Some(ca) = load() {
         return Ok(ca);
     }
-    let ca = x509::new_root(clock.now_ns())
-        .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot create the internal CA: {error}")))?;
+    let ca = new_ca(clock)?;
     match store.propose(vec![create(ca.clone())]).await {
         Ok(_) => Ok(Arc::new(ca)),
         Err(error) => load().ok_or_else(|| store_error(error)),
     }
+}
+
+pub(super) fn new_ca(clock: &dyn Clock) -> Result<RouteAuthority, Error> {
+    x509::new_root(clock.now_ns())
+        .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot create the internal CA: {error}")))
+}
+
+/// The `issuer` of this CA's certificates. It differs for each root, so a rotation makes them all due in one write.
+fn issuer_id(ca: &RouteAuthority) -> String {
+    [RouteAuthority::INTERNAL, &ca.account_url].concat()
+}
+
+pub(super) fn current_issuer_id(view: &View) -> String {
+    view.route_authorities()
+        .get(RouteAuthority::INTERNAL)
+        .map_or_else(|| RouteAuthority::INTERNAL.to_owned(), |ca| issuer_id(ca))
 }
 
 impl Driver {
@@ -40,11 +55,12 @@ impl Driver {
 }
 
 fn sign_batch(ca: Result<Arc<RouteAuthority>, Error>, records: Vec<RouteCertificate>, now_ns: i64) -> Vec<StoreAction> {
+    let id = ca.as_deref().map(issuer_id).unwrap_or_default();
     let issuer = ca.map_err(|error| Failure::transient(error.message())).and_then(|ca| Ok(x509::load_issuer(&ca)?));
     let sign = |mut record: RouteCertificate| {
         let issuer = issuer.as_ref().map_err(Failure::clone);
         match issuer.and_then(|issuer| Ok(x509::issue_leaf(issuer, &record.id, now_ns)?)) {
-            Ok(bundle) => bundle.install(&mut record, RouteAuthority::INTERNAL, now_ns),
+            Ok(bundle) => bundle.install(&mut record, &id, now_ns),
             Err(failure) => failure.record(&mut record.backoff, RouteAuthority::INTERNAL, now_ns),
         }
         put(record)

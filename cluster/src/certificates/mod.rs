@@ -11,6 +11,7 @@ mod internal;
 mod order;
 mod plan;
 mod report;
+mod rotation;
 #[cfg(test)]
 mod tests;
 mod x509;
@@ -25,11 +26,12 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::bundle::parse_bundle;
 pub(crate) use self::report::status;
-use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate};
+pub(crate) use self::rotation::KeyRotation;
+use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};
 use crate::env::{AgentEnv, Clock};
 use crate::error::Error;
 use crate::executor::AcmeClient;
-use crate::store::{ProposeError, Store, update};
+use crate::store::{ProposeError, Store, View, update};
 
 /// The swarm's proxies, as the leader sees them.
 #[async_trait]
@@ -82,19 +84,36 @@ pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Stri
 /// Makes the next attempt for a host due now. The failures still count, so it adds no attempts after that one.
 /// The caller checks that a route has this normalised host.
 pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
-    let due = |backoff: &Option<CertificateBackoff>| {
-        backoff.clone().map(|backoff| CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff })
-    };
-    loop {
-        let view = store.view();
+    decide_and_commit(store, |view| {
         let record = view.route_certificates().get(host).filter(|record| record.backoff.is_some());
         let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
-        let actions: Vec<_> = accounts
-            .map(|account| update(RouteAuthority { backoff: due(&account.backoff), ..RouteAuthority::clone(account) }))
+        accounts
+            .map(|account| {
+                update(RouteAuthority {
+                    backoff: account.backoff.clone().map(end_delay),
+                    ..RouteAuthority::clone(account)
+                })
+            })
             .chain(record.map(|record| {
-                update(RouteCertificate { backoff: due(&record.backoff), ..RouteCertificate::clone(record) })
+                update(RouteCertificate {
+                    backoff: record.backoff.clone().map(end_delay),
+                    ..RouteCertificate::clone(record)
+                })
             }))
-            .collect();
+            .collect()
+    })
+    .await
+}
+
+fn end_delay(backoff: CertificateBackoff) -> CertificateBackoff {
+    CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff }
+}
+
+/// Decides again if the driver has changed an object in between.
+async fn decide_and_commit(store: &dyn Store, decide: impl Fn(&View) -> Vec<StoreAction>) -> Result<(), Error> {
+    loop {
+        let view = store.view();
+        let actions = decide(&view);
         if actions.is_empty() {
             return Ok(());
         }

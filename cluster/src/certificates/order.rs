@@ -19,7 +19,7 @@ const POLL_MIN: Duration = Duration::from_millis(250);
 const POLL_MAX: Duration = Duration::from_secs(4);
 /// After this an order makes room for others. The next attempt resumes it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(90);
-const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of renewal checks, unless the server names another within the bounds. Each check is a Raft entry.
 const CHECK_INTERVAL: Duration = Duration::from_hours(6);
 const CHECK_INTERVAL_MIN: Duration = Duration::from_mins(1);

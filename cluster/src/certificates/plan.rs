@@ -9,6 +9,7 @@ use ring::digest::{SHA256, digest};
 use skep_common::duration::nanoseconds;
 use skep_routes::Tls;
 
+use super::internal::current_issuer_id;
 use crate::api::{AcmeChallenge, CertificateBackoff, ProxySpec, RouteAuthority, RouteCertificate};
 use crate::executor::AcmeServer;
 use crate::store::View;
@@ -33,17 +34,28 @@ impl AcmeSettings {
         if spec.acme_email.is_empty() {
             return None;
         }
-        let directory = if spec.acme_directory.is_empty() { LETS_ENCRYPT } else { &spec.acme_directory };
+        let server = acme_server(spec);
         // A changed port or set of proxies can also repair a failing validation.
         let proxies = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
-        let all = [directory, &spec.acme_email, &spec.acme_ca_pem, spec.acme_challenge().as_str_name(), &proxies];
+        let all = [
+            server.directory.as_str(),
+            &spec.acme_email,
+            &spec.acme_ca_pem,
+            spec.acme_challenge().as_str_name(),
+            &proxies,
+        ];
         Some(Self {
             id: URL_SAFE_NO_PAD.encode(digest(&SHA256, all.join("\0").as_bytes())),
-            server: AcmeServer { directory: directory.to_owned(), ca_pem: spec.acme_ca_pem.clone() },
+            server,
             email: spec.acme_email.clone(),
             challenge: spec.acme_challenge(),
         })
     }
+}
+
+pub(super) fn acme_server(spec: &ProxySpec) -> AcmeServer {
+    let directory = if spec.acme_directory.is_empty() { LETS_ENCRYPT } else { &spec.acme_directory };
+    AcmeServer { directory: directory.to_owned(), ca_pem: spec.acme_ca_pem.clone() }
 }
 
 /// Work that needs the ACME server.
@@ -85,13 +97,14 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
     let settings = view.enabled_proxy().and_then(AcmeSettings::from_spec);
     let (mut plan, mut orders, mut checks) = (Plan::default(), Vec::new(), Vec::new());
     let (records, absent) = (view.route_certificates(), RouteCertificate::default());
+    let internal_issuer = current_issuer_id(view);
     for (host, tls) in hosts {
         let record = records.get(host).map_or(&absent, AsRef::as_ref);
         let renew_at_ns = |issuer: &str| if record.issuer == issuer { record.renew_at_ns } else { 0 };
         match (tls, &settings) {
             (Tls::Internal, _) => {
                 // A leader whose clock was ahead has issued a certificate that clients refuse.
-                let at_ns = if record.valid_from_ns > now_ns { 0 } else { renew_at_ns(RouteAuthority::INTERNAL) };
+                let at_ns = if record.valid_from_ns > now_ns { 0 } else { renew_at_ns(&internal_issuer) };
                 if plan.is_due(at_ns.max(next_attempt_ns(record.backoff.as_ref(), RouteAuthority::INTERNAL)), now_ns) {
                     plan.internal.push(host.clone());
                 }

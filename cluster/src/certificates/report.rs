@@ -10,6 +10,8 @@ use crate::api::{CertificateBackoff, RouteAuthority};
 use crate::routes::secrets::{find_secret, secret_data};
 use crate::store::View;
 
+const SHORT_DELAY_SECONDS: i64 = 10;
+
 /// The state of a host's certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CertificateStatus {
@@ -27,11 +29,24 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
         Tls::Off => return CertificateStatus::default(),
         Tls::Secret(name) => return secret_status(view, host, name, now_ns),
         Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
-        Tls::Acme => acme_problem(view, host, backoff, now_ns),
+        Tls::Acme => acme_problem(view, host, backoff, now_ns).or_else(|| account_problem(view, now_ns)),
     };
     let expires_at_ns = record.map_or(0, |record| record.expires_at_ns);
     let expired = (1..=now_ns).contains(&expires_at_ns).then_some("the certificate has expired");
     CertificateStatus { expires_at_ns, error: expired.into_iter().chain(problem.as_deref()).join("; ") }
+}
+
+/// Why a renewal is not to be expected soon. A failure does not count if the next attempt is only seconds away, as that with the
+/// other challenge is.
+pub(super) fn renewal_obstacle(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Option<String> {
+    let backoff = view.route_certificates().get(host).and_then(|record| record.backoff.as_ref());
+    let backoff = backoff
+        .filter(|backoff| backoff.next_attempt_at_ns.saturating_sub(now_ns) > seconds_to_ns(SHORT_DELAY_SECONDS));
+    match tls {
+        Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
+        Tls::Acme => acme_problem(view, host, backoff, now_ns),
+        Tls::Off | Tls::Secret(_) => None,
+    }
 }
 
 fn acme_problem(view: &View, host: &str, backoff: Option<&CertificateBackoff>, now_ns: i64) -> Option<String> {
@@ -43,11 +58,14 @@ fn acme_problem(view: &View, host: &str, backoff: Option<&CertificateBackoff>, n
     let Some(settings) = AcmeSettings::from_spec(view.enabled_proxy()?) else {
         return Some("ACME is off: run \"skep swarm update --acme-email ADDRESS\", or use tls=internal".to_owned());
     };
-    describe_backoff(backoff, &settings.id, now_ns).or_else(|| {
-        let account = view.route_authorities().get(&settings.server.directory)?;
-        let problem = describe_backoff(account.backoff.as_ref(), &settings.id, now_ns)?;
-        Some(format!("cannot update the ACME account: {problem}"))
-    })
+    describe_backoff(backoff, &settings.id, now_ns)
+}
+
+fn account_problem(view: &View, now_ns: i64) -> Option<String> {
+    let settings = AcmeSettings::from_spec(view.enabled_proxy()?)?;
+    let account = view.route_authorities().get(&settings.server.directory)?;
+    let problem = describe_backoff(account.backoff.as_ref(), &settings.id, now_ns)?;
+    Some(format!("cannot update the ACME account: {problem}"))
 }
 
 fn describe_backoff(backoff: Option<&CertificateBackoff>, settings_id: &str, now_ns: i64) -> Option<String> {

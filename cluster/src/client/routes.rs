@@ -1,10 +1,33 @@
 //! Calls about HTTP routes and their certificates, through this manager's agent.
 
-use super::volumes::unwrap_response;
+use futures::future::BoxFuture;
+
+use super::volumes::{calls, unwrap_response};
 use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::route_keys_client::RouteKeysClient;
 use crate::api::routes_client::RoutesClient;
-use crate::api::{GetRouteCaRequest, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest};
+use crate::api::{
+    DeactivateAcmeAccountRequest, GetRouteCaRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest,
+    ListRoutesResponse, RetryCertificateRequest, RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse,
+    WaitForProxiesRequest,
+};
 use crate::error::Error;
+
+calls! {
+    RouteKeysClient:
+    /// The hosts that have a route with TLS, or a stored certificate.
+    list_route_keys(ListRouteKeysRequest) -> ListRouteKeysResponse;
+    /// Makes a certificate due for renewal, or discards it if no route uses it.
+    renew_route_key(RouteKeyRequest) -> RouteKeyResponse;
+    /// Has the ACME server revoke a certificate.
+    revoke_route_key(RouteKeyRequest) -> RouteKeyResponse;
+    /// Replaces the internal CA, which makes its certificates due for renewal.
+    rotate_route_ca(RotateRouteCaRequest) -> RouteKeyResponse;
+    /// Deactivates the swarm's ACME account. The next order registers a new one.
+    deactivate_acme_account(DeactivateAcmeAccountRequest) -> RouteKeyResponse;
+    /// Waits until the connected proxies have the stored certificates.
+    wait_for_proxies(WaitForProxiesRequest) -> RouteKeyResponse;
+}
 
 impl Client {
     /// All routes, with their certificates and errors.

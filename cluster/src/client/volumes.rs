@@ -31,6 +31,7 @@ macro_rules! calls {
         )*}
     };
 }
+pub(super) use calls;
 
 calls! {
     VolumeControlClient:

@@ -432,6 +432,13 @@ fn direct_connection_liveness<T>(request: &Request<T>, caller: &Caller) -> Conne
     own.map(|peer| peer.line.clone()).unwrap_or_default()
 }
 
+/// The kernel allows any bytes in a host name, and Docker's clients print it as it is. Refusing the node would stop its tasks.
+fn printable_hostname(reported: &str) -> String {
+    const DNS_NAME_MAX: usize = 253;
+    let printable = |c: char| if c == ' ' || c.is_ascii_graphic() || c.is_alphanumeric() { c } else { '?' };
+    reported.chars().take(DNS_NAME_MAX).map(printable).collect()
+}
+
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -442,10 +449,13 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
         let caller = authenticated_caller(&request)?;
         let line = direct_connection_liveness(&request, &caller);
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         if !fits_size_limit(&request) {
             let words = format!("a node's description may have {SPEC_BYTES_MAX} bytes at most: give it fewer labels");
             return Err(Status::invalid_argument(words));
+        }
+        if let Some(description) = &mut request.description {
+            description.hostname = printable_hostname(&description.hostname);
         }
         if !request.data_path_addr.is_empty() && !is_usable_data_path_address(&request.data_path_addr) {
             let addr = &request.data_path_addr;

@@ -34,6 +34,16 @@ pub trait AcmeClient: Send + Sync + 'static {
 
     /// When the server wants a certificate renewed; `None` if it does not support RFC 9773.
     async fn renewal_info(&self, account: &AcmeAccount, chain_pem: &str) -> Result<Option<RenewalInfo>, AcmeError>;
+
+    /// Revokes the first certificate of a chain, because its key is compromised.
+    async fn revoke(&self, _account: &AcmeAccount, _chain_pem: &str) -> Result<(), AcmeError> {
+        Err(AcmeError::Unreachable("the leader's ACME client cannot revoke certificates".to_owned()))
+    }
+
+    /// Deactivates the account for good, and with it the authorizations that it holds.
+    async fn deactivate_account(&self, _account: &AcmeAccount) -> Result<(), AcmeError> {
+        Err(AcmeError::Unreachable("the leader's ACME client cannot deactivate accounts".to_owned()))
+    }
 }
 
 /// An ACME server.

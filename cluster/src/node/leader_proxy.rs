@@ -432,6 +432,7 @@ impl ForwardFailure {
             || call.path.starts_with("/skep.v1.VolumeControl/")
             || call.path.starts_with("/skep.v1.BackupControl/")
             || call.path.starts_with("/skep.v1.Routes/")
+            || call.path.starts_with("/skep.v1.RouteKeys/")
     }
 
     fn into_status(self, why: Error) -> Status {

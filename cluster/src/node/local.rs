@@ -28,6 +28,7 @@ use super::active::ActiveNode;
 use super::health::Vitals;
 use super::layout::{create_private_dir, file_error};
 use super::leader_proxy::{connection_kind_for_method, is_no_quorum_response, record_error_in_span, request_span};
+use crate::api::connectivity_server::ConnectivityServer;
 use crate::api::local_server::{Local, LocalServer};
 use crate::api::{
     InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
@@ -324,12 +325,14 @@ impl SocketRouter {
             "/skep.v1.VolumeControl/",
             "/skep.v1.BackupControl/",
             "/skep.v1.Routes/",
+            "/skep.v1.RouteKeys/",
             "/skep.v1.Images/",
         ]
         .iter()
         .any(|service| path.starts_with(service));
         let is_for_other_node = path.starts_with("/skep.v1.Upgrade/") || path == "/skep.v1.NodeVolumes/Maintain";
-        if !is_control && !is_for_other_node {
+        let is_probe = path.starts_with("/skep.v1.Connectivity/");
+        if !is_control && !is_for_other_node && !is_probe {
             return Err(Status::unimplemented(format!("unknown method {path}")));
         }
         let active = match self.service.swarm_status().await {
@@ -338,6 +341,10 @@ impl SocketRouter {
             SwarmStatus::Damaged(reason) => return Err(error_status(ErrorKind::Internal, &reason)),
             SwarmStatus::Member(active) => active,
         };
+        if is_probe {
+            let Ok(response) = ConnectivityServer::from_arc(active).oneshot(request).await;
+            return Ok(response);
+        }
         if is_for_other_node {
             let node =
                 request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();

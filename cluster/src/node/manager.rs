@@ -26,10 +26,12 @@ use crate::api::images_server::ImagesServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
+use crate::api::route_keys_server::RouteKeysServer;
 use crate::api::routes_server::RoutesServer;
 use crate::api::volume_control_server::VolumeControlServer;
 use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, ExternalCaClient};
+use crate::certificates::KeyRotation;
 use crate::client::REQUEST_BYTES_MAX;
 use crate::control::ControlService;
 use crate::dispatcher::{Dispatcher, UnreachabilityCheck};
@@ -535,6 +537,8 @@ fn start_reconcilers(
         ),
     );
     let acme = parts.outside.machine.acme_client();
+    let route_keys =
+        KeyRotation::new(store.clone(), Some(raft.clone()), acme.clone(), Arc::new(dispatcher.clone()), given());
     tasks.spawn(
         "certificate issuer",
         crate::certificates::run(store.clone(), acme, Arc::new(dispatcher.clone()), given(), stop.clone()),
@@ -563,11 +567,13 @@ fn start_reconcilers(
     let ca = CaService::new(store, given(), parts.files.read_root_ca_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RoutesServer::new(control.clone()))
+        .add_service(RouteKeysServer::new(route_keys))
         .add_service(BackupControlServer::new(control.clone()))
         .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))
         .add_service(ImagesServer::new(images))
+        .add_service(super::active::connectivity::LeaderProbe::server(raft, parts))
         .add_service(CaServer::new(ca.with_external_ca(parts.outside.clone())))
         .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())))
         .prepare()

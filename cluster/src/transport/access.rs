@@ -44,6 +44,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "Session" | "Heartbeat" | "Assignments" | "UpdateTaskStatus" | "Applied" | "Drained" | "TellUsage"
             | "SignOff",
         )
+        | ("Connectivity", "ProbeCaller")
         | ("LogBroker", "ListenSubscriptions" | "PublishLogs" | "ServeTunnel")
         | ("Control", "CreateAttachment" | "UpdateAttachment" | "RemoveAttachment") => {
             (Access::Node, HandledBy::Leader, Failover::Nobody)
@@ -70,7 +71,20 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         }
         ("RaftMembership", "JoinRaft" | "LeaveRaft")
         | ("Images", "List")
-        | ("Control" | "VolumeControl" | "BackupControl" | "Routes", _) => {
+        | ("Control", "UpdateCluster" | "CreateJoinToken" | "RemoveJoinToken" | "UpdateNode" | "RemoveNode")
+        | ("Control", "CreateService" | "UpdateService" | "RemoveService" | "RebalanceService" | "TryChanges")
+        | (
+            "Control",
+            "CreateNetwork" | "RemoveNetwork" | "CreateBlob" | "UpdateBlob" | "RollBackBlob" | "RemoveBlob",
+        )
+        | ("Control", "WatchService" | "WatchSwarm" | "WatchEvents" | "WatchUsage" | "SaveSnapshot" | "OpenTunnel")
+        | ("VolumeControl", "ListVolumes" | "StartOperation" | "GetOperation" | "CancelOperation")
+        | ("VolumeControl", "PutBackupTarget" | "RemoveBackupTarget" | "ListBackups")
+        | ("BackupControl", "ListCatalog" | "StartRestore" | "StartCheck" | "StartVerification")
+        | ("BackupControl", "DescribeOperation" | "RemoveSnapshots" | "ResumeBackups" | "AcceptLoss")
+        | ("Routes", "GetRouteCa" | "RetryCertificate")
+        | ("RouteKeys", "ListRouteKeys" | "RenewRouteKey" | "RevokeRouteKey" | "WaitForProxies")
+        | ("RouteKeys", "RotateRouteCa" | "DeactivateAcmeAccount") => {
             (Access::Manager, HandledBy::Leader, Failover::Nobody)
         }
         _ => return None,
@@ -97,19 +111,11 @@ mod tests {
 
     #[test]
     fn every_method_of_the_protocol_has_a_rule_and_nothing_else_has() {
-        let descriptors = protox::compile(
-            [
-                "proto/node.proto",
-                "proto/control.proto",
-                "proto/volumes.proto",
-                "proto/backups.proto",
-                "proto/routes.proto",
-            ],
-            ["proto"],
-        )
-        .unwrap();
+        let files = std::fs::read_dir("proto").unwrap().map(|entry| entry.unwrap().path());
+        let descriptors = protox::compile(files, ["proto"]).unwrap();
         let mut methods = 0;
         for service in descriptors.file.iter().flat_map(|file| &file.service) {
+            assert_eq!(access_rule_for_method(&format!("/skep.v1.{}/Unlisted", service.name())), None);
             for method in &service.method {
                 let path = format!("/skep.v1.{}/{}", service.name(), method.name());
                 // The node's own affairs are served on its unix socket alone.
@@ -118,7 +124,6 @@ mod tests {
             }
         }
         assert!(methods > 30);
-        assert_eq!(access_rule_for_method("/skep.v1.Raft/Other"), None);
         assert_eq!(access_rule_for_method("/grpc.health.v1.Health/Check"), None);
     }
 
@@ -138,7 +143,7 @@ mod tests {
         assert!(worker("/skep.v1.Dispatcher/Session") && worker("/skep.v1.LogBroker/PublishLogs"));
         assert!(worker("/skep.v1.LogBroker/ServeTunnel") && !worker("/skep.v1.Control/OpenTunnel"));
         assert!(!worker("/skep.v1.Routes/ListRoutes") && !worker("/skep.v1.Routes/RetryCertificate"));
-        assert!(!worker("/skep.v1.BackupControl/StartVerification"));
+        assert!(!worker("/skep.v1.BackupControl/StartVerification") && !worker("/skep.v1.RouteKeys/RotateRouteCa"));
         assert!(!worker("/skep.v1.Raft/Vote") && !worker("/skep.v1.Control/GetCluster"));
         assert!(!worker("/skep.v1.RaftMembership/JoinRaft") && !worker("/skep.v1.RaftMembership/TakeOver"));
     }

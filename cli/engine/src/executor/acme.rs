@@ -15,7 +15,8 @@ use hyper::header::{DATE, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::{Request, Response, StatusCode, Uri};
 use instant_acme::{
     Account, AccountBuilder, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeStatus,
-    ChallengeType, Error, HttpClient, Identifier, NewAccount, NewOrder, OrderStatus, Problem,
+    ChallengeType, Error, HttpClient, Identifier, NewAccount, NewOrder, OrderStatus, Problem, RevocationReason,
+    RevocationRequest,
 };
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustls_pki_types::CertificateDer;
@@ -181,6 +182,25 @@ impl AcmeClient for Client {
             Ok(Some(RenewalInfo { window_ns: start..end, retry_after }))
         })
         .await
+    }
+
+    async fn revoke(&self, account: &AcmeAccount, chain_pem: &str) -> Result<(), AcmeError> {
+        let certificate = &CertificateDer::from_pem_slice(chain_pem.as_bytes())
+            .map_err(|error| AcmeError::Protocol(format!("cannot read the certificate: {error}")))?;
+        let request = &RevocationRequest { certificate, reason: Some(RevocationReason::KeyCompromise) };
+        self.with_account(account, |session| async move { session.revoke(request).await }).await
+    }
+
+    async fn deactivate_account(&self, account: &AcmeAccount) -> Result<(), AcmeError> {
+        // instant-acme ignores the response to a deactivation, which may be a rejected nonce. So this repeats it until the server
+        // refuses the account.
+        for _ in 0..NONCE_ROUNDS {
+            match self.with_account(account, Account::deactivate).await {
+                Err(AcmeError::Problem(problem)) if problem.kind == "unauthorized" => return Ok(()),
+                result => result?,
+            }
+        }
+        Err(AcmeError::Protocol("the server still accepts the account after its deactivation".to_owned()))
     }
 }
 

@@ -1,9 +1,12 @@
 //! The swarm's HTTP routes and their certificates: `route ls`, `route ca` and `route retry`.
 
+mod keys;
+
 use jiff::Timestamp;
 use serde::Serialize;
 use skep_cluster::api::RouteStatus;
 
+pub use self::keys::{KeyOutcome, RenewKeys};
 use crate::client::Swarm;
 use crate::error::Result;
 use crate::filters::Filters;

@@ -1,6 +1,6 @@
 //! A fake ACME server and fake proxies. The leader can be killed before and after each call to them or to the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ pub(super) struct Server {
     pub orders: BTreeMap<String, (String, OrderState)>,
     pub validations: Vec<(ChallengeKind, i64)>,
     pub issued: usize,
+    pub revoked: BTreeSet<String>,
     pub lifetime_seconds: u64,
     /// Challenges whose port is closed.
     pub blocked: Vec<ChallengeKind>,
@@ -206,6 +207,15 @@ impl AcmeClient for Fixture {
             server.issued += 1;
         })
         .await
+    }
+
+    async fn revoke(&self, account: &AcmeAccount, chain_pem: &str) -> Result<(), AcmeError> {
+        let is_new = self.respond(Some(account), |server| server.revoked.insert(chain_pem.to_owned())).await?;
+        is_new.then_some(()).ok_or(AcmeError::Problem(problem("alreadyRevoked")))
+    }
+
+    async fn deactivate_account(&self, account: &AcmeAccount) -> Result<(), AcmeError> {
+        self.respond(Some(account), |server| drop(server.accounts.remove(&account.url))).await
     }
 
     async fn renewal_info(&self, _account: &AcmeAccount, _chain_pem: &str) -> Result<Option<RenewalInfo>, AcmeError> {

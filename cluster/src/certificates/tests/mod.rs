@@ -4,6 +4,7 @@ mod acme;
 mod bundles;
 mod fake;
 mod internal;
+mod rotation;
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

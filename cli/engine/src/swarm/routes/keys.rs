@@ -1,0 +1,194 @@
+//! Replaces the keys of routes: `route renew` and `route ca --rotate`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use skep_cluster::api::{
+    DeactivateAcmeAccountRequest, ListRouteKeysRequest, RotateRouteCaRequest, RouteKey, RouteKeyRequest,
+    WaitForProxiesRequest,
+};
+
+use crate::client::Swarm;
+use crate::error::{Error, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long to wait while no host has an outcome. It covers two attempts of an ACME order.
+const PROGRESS_TIMEOUT: Duration = Duration::from_mins(4);
+
+/// The options of [`Swarm::renew_route_keys`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RenewKeys {
+    /// Empty for all hosts, including those of removed routes.
+    pub hosts: Vec<String>,
+    /// First revoke the current ACME certificates. One that cannot be revoked is kept, so that the call can be repeated.
+    pub revoke: bool,
+    /// Deactivate the ACME account, and order with a new one.
+    pub new_account: bool,
+}
+
+/// What has happened to a host's key, or to the ACME account.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyOutcome {
+    /// The ACME server has revoked the old certificate.
+    Revoked,
+    /// The old certificate is from the internal CA, which has no revocation.
+    NotRevocable,
+    /// The ACME server has deactivated the account.
+    AccountDeactivated,
+    /// The host has a new key and certificate.
+    Renewed,
+    /// No proxy serves the certificate, so the swarm keeps none.
+    Discarded,
+    /// The key is in this secret, which only the user can replace.
+    InSecret(String),
+    /// The cause and the remedy.
+    Failed(String),
+}
+
+impl std::fmt::Display for KeyOutcome {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Revoked => formatter.write_str("revoked the old certificate"),
+            Self::NotRevocable => formatter.write_str(
+                "the internal CA cannot revoke: clients accept the old certificate until you replace their root (skep route ca --rotate)",
+            ),
+            Self::AccountDeactivated => formatter.write_str("deactivated the ACME account"),
+            Self::Renewed => formatter.write_str("renewed with a new key"),
+            Self::Discarded => formatter.write_str("not in use, so the swarm keeps no key for it"),
+            Self::InSecret(name) => write!(formatter, "not renewed: its key is in a secret; replace it with `skep secret update {name} FILE`"),
+            Self::Failed(reason) => formatter.write_str(reason),
+        }
+    }
+}
+
+type Report<'a> = &'a mut (dyn FnMut(&str, KeyOutcome) + Send);
+
+impl Swarm {
+    /// Gives hosts new keys, and waits until the connected proxies have them. `report` gets each host, or the account's URL, with
+    /// its outcomes. The failure of one host is such an outcome, and does not stop the others.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`] for an unknown host, [`crate::ErrorKind::NotAManager`], or no proxy confirms the keys.
+    pub async fn renew_route_keys(&self, options: &RenewKeys, report: Report<'_>) -> Result<()> {
+        let listed = self.client().list_route_keys(ListRouteKeysRequest { hosts: options.hosts.clone() }).await?;
+        let count = listed.keys.len();
+        let mut keys = if options.revoke { self.revoke_certificates(listed.keys, report).await } else { listed.keys };
+        if options.new_account && !listed.acme_account_url.is_empty() {
+            let outcome = match keys.len() == count {
+                true => self.deactivate_account(&listed.acme_account_url).await,
+                false => {
+                    KeyOutcome::Failed("the account stays active, because the remaining revocations need it".into())
+                }
+            };
+            report(&listed.acme_account_url, outcome);
+        }
+        for key in &keys {
+            self.client().renew_route_key(request_for(key)).await?;
+            if !key.secret.is_empty() {
+                report(&key.host, KeyOutcome::InSecret(key.secret.clone()));
+            } else if !key.is_served {
+                report(&key.host, KeyOutcome::Discarded);
+            }
+        }
+        keys.retain(|key| key.is_served);
+        self.wait_for_renewals(keys, report).await
+    }
+
+    /// Replaces the internal CA, waits until the connected proxies have its certificates, and returns its root in PEM.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotAManager`], or a host keeps a certificate of the former root.
+    pub async fn rotate_route_ca(&self) -> Result<String> {
+        let current_cert_pem = self.route_ca().await?;
+        self.client().rotate_route_ca(RotateRouteCaRequest { current_cert_pem }).await?;
+        self.wait_for_new_root().await.map_err(|error| {
+            Error::new(error.kind(), format!("the root was replaced, and `skep route ca` prints it; {error}"))
+        })?;
+        self.route_ca().await
+    }
+
+    async fn wait_for_new_root(&self) -> Result<()> {
+        let mut keys = self.client().list_route_keys(ListRouteKeysRequest::default()).await?.keys;
+        keys.retain(|key| key.is_served && key.is_internal);
+        // Any certificate of the new root will do, also one that is there already.
+        keys.iter_mut().for_each(|key| key.fingerprint.clear());
+        let mut failures = Vec::new();
+        let mut collect = |host: &str, outcome| {
+            if let KeyOutcome::Failed(reason) = outcome {
+                failures.push(format!("{host}: {reason}"));
+            }
+        };
+        self.wait_for_renewals(keys, &mut collect).await?;
+        if failures.is_empty() { Ok(()) } else { Err(Error::conflict(failures.join("\n"))) }
+    }
+
+    /// Returns the keys that may now be replaced.
+    async fn revoke_certificates(&self, keys: Vec<RouteKey>, report: Report<'_>) -> Vec<RouteKey> {
+        let mut replaceable = Vec::new();
+        for key in keys {
+            if key.is_revocable {
+                if let Err(error) = self.client().revoke_route_key(request_for(&key)).await {
+                    let reason =
+                        format!("cannot revoke, so not renewed: {error}; try again, or renew without --revoke");
+                    report(&key.host, KeyOutcome::Failed(reason));
+                    continue;
+                }
+                report(&key.host, KeyOutcome::Revoked);
+            } else if key.is_internal {
+                report(&key.host, KeyOutcome::NotRevocable);
+            }
+            replaceable.push(key);
+        }
+        replaceable
+    }
+
+    async fn deactivate_account(&self, url: &str) -> KeyOutcome {
+        match self.client().deactivate_acme_account(DeactivateAcmeAccountRequest { account_url: url.to_owned() }).await
+        {
+            Ok(_) => KeyOutcome::AccountDeactivated,
+            Err(error) => KeyOutcome::Failed(format!("cannot deactivate the account: {error}")),
+        }
+    }
+
+    async fn wait_for_renewals(&self, mut pending: Vec<RouteKey>, report: Report<'_>) -> Result<()> {
+        let (mut last_progress, mut has_renewed) = (Instant::now(), false);
+        while !pending.is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let listed = self.client().list_route_keys(ListRouteKeysRequest::default()).await?;
+            let current: BTreeMap<_, _> = listed.keys.iter().map(|key| (&key.host, key)).collect();
+            let is_late = last_progress.elapsed() > PROGRESS_TIMEOUT;
+            pending.retain(|old| {
+                let Some(outcome) = renewal_outcome(old, current.get(&old.host).copied(), is_late) else { return true };
+                last_progress = Instant::now();
+                has_renewed |= outcome == KeyOutcome::Renewed;
+                report(&old.host, outcome);
+                false
+            });
+        }
+        if has_renewed {
+            self.client().wait_for_proxies(WaitForProxiesRequest {}).await?;
+        }
+        Ok(())
+    }
+}
+
+fn request_for(key: &RouteKey) -> RouteKeyRequest {
+    RouteKeyRequest { host: key.host.clone(), fingerprint: key.fingerprint.clone() }
+}
+
+/// `None` while the renewal is in progress.
+fn renewal_outcome(old: &RouteKey, current: Option<&RouteKey>, is_late: bool) -> Option<KeyOutcome> {
+    let Some(current) = current else { return Some(KeyOutcome::Discarded) };
+    if !current.fingerprint.is_empty() && current.fingerprint != old.fingerprint && !current.has_former_root {
+        return Some(KeyOutcome::Renewed);
+    }
+    let reason = match current.error.as_str() {
+        _ if !current.is_served => "its route was removed, or the proxy was turned off: run the command again",
+        "" if is_late => "the leader is still trying: see `skep route ls`",
+        "" => return None,
+        error => error,
+    };
+    Some(KeyOutcome::Failed(format!("not renewed yet: {reason}")))
+}

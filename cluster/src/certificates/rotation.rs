@@ -1,0 +1,228 @@
+//! The `RouteKeys` service: replaces keys and revokes certificates on request.
+//!
+//! It only makes certificates due. The driver issues the new ones, so a renewal outlives the client and the leader.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::digest::{SHA256, digest};
+use skep_routes::{Resolved, Tls};
+use tonic::{Request, Response, Status};
+
+use super::driver::{Driver, record_of};
+use super::failure::{Failure, is_account_lost};
+use super::order::PROXY_TIMEOUT;
+use super::plan::{acme_server, after};
+use super::report::renewal_obstacle;
+use super::{Proxies, decide_and_commit, end_delay, internal, store_error};
+use crate::api::route_keys_server::RouteKeys;
+use crate::api::{
+    DeactivateAcmeAccountRequest, ListRouteKeysRequest, ListRouteKeysResponse, ObjectKind, RotateRouteCaRequest,
+    RouteAuthority, RouteCertificate, RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
+};
+use crate::env::AgentEnv;
+use crate::error::Error;
+use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer};
+use crate::raft::RaftNode;
+use crate::routes::RouteResolver;
+use crate::store::{Store, View, remove, update};
+
+/// When a revoked certificate is renewed if the client is interrupted. It leaves the client time to replace the account first.
+const REVOKED_RENEWAL_DELAY: Duration = Duration::from_mins(5);
+
+type Reply<T = RouteKeyResponse> = Result<Response<T>, Status>;
+
+pub(crate) struct KeyRotation {
+    driver: Driver,
+    /// Absent where the store is not replicated.
+    raft: Option<Arc<RaftNode>>,
+    resolver: Mutex<RouteResolver>,
+}
+
+impl KeyRotation {
+    pub(crate) fn new(
+        store: Arc<dyn Store>,
+        raft: Option<Arc<RaftNode>>,
+        client: Option<Arc<dyn AcmeClient>>,
+        proxies: Arc<dyn Proxies>,
+        env: AgentEnv,
+    ) -> Self {
+        Self { driver: Driver::new(store, client, proxies, env), raft, resolver: Mutex::default() }
+    }
+
+    async fn linearizable_view(&self) -> Result<Arc<View>, Error> {
+        if let Some(raft) = &self.raft {
+            raft.read_barrier().await.map_err(|error| store_error(error).mark_safe_to_resend())?;
+        }
+        Ok(self.driver.store.view())
+    }
+
+    async fn commit(&self, decide: impl Fn(&View) -> Vec<StoreAction>) -> Reply {
+        self.linearizable_view().await?;
+        decide_and_commit(&*self.driver.store, decide).await?;
+        Ok(Response::new(RouteKeyResponse {}))
+    }
+
+    fn resolve(&self, view: &View) -> Arc<Resolved> {
+        self.resolver.lock().unwrap_or_else(PoisonError::into_inner).resolve(view)
+    }
+}
+
+#[tonic::async_trait]
+impl RouteKeys for KeyRotation {
+    async fn list_route_keys(&self, request: Request<ListRouteKeysRequest>) -> Reply<ListRouteKeysResponse> {
+        let view = self.linearizable_view().await?;
+        let (resolved, now_ns) = (self.resolve(&view), self.driver.env.clock.now_ns());
+        let routed = resolved.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
+        let known = routed.chain(view.route_certificates().keys()).map(String::as_str).collect();
+        let hosts = select_hosts(known, &request.get_ref().hosts)?;
+        Ok(Response::new(ListRouteKeysResponse {
+            keys: hosts.into_iter().map(|host| describe_key(&view, &resolved, host, now_ns)).collect(),
+            acme_account_url: current_account(&view).map(|account| account.url).unwrap_or_default(),
+        }))
+    }
+
+    async fn renew_route_key(&self, request: Request<RouteKeyRequest>) -> Reply {
+        let request = request.into_inner();
+        self.commit(|view| {
+            let Some(mut record) = find_record(view, &request) else { return Vec::new() };
+            if !is_served(view, &self.resolve(view), &request.host) {
+                // Only an update checks the version.
+                return vec![update(record), remove(ObjectKind::RouteCertificate, &request.host)];
+            }
+            // The key of an unfinished order may be known too.
+            record.clear_order();
+            vec![update(RouteCertificate { renew_at_ns: 0, backoff: record.backoff.take().map(end_delay), ..record })]
+        })
+        .await
+    }
+
+    async fn revoke_route_key(&self, request: Request<RouteKeyRequest>) -> Reply {
+        let (request, view, driver) = (request.into_inner(), self.linearizable_view().await?, &self.driver);
+        let record =
+            find_record(&view, &request).ok_or_else(|| Error::conflict("the certificate has just been replaced"))?;
+        let account = find_account(&view, &record.issuer)
+            .ok_or_else(|| Error::conflict("the swarm has no ACME account at the certificate's issuer"))?;
+        match driver.request(async { driver.client()?.revoke(&account, &record.chain_pem).await }).await {
+            Err(AcmeError::Problem(problem)) if problem.kind == "alreadyRevoked" => {}
+            result => result.map_err(acme_error)?,
+        }
+        let latest_ns = after(driver.env.clock.now_ns(), REVOKED_RENEWAL_DELAY);
+        let schedule = |record: RouteCertificate| {
+            update(RouteCertificate { renew_at_ns: record.renew_at_ns.min(latest_ns), ..record })
+        };
+        self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule))).await
+    }
+
+    async fn rotate_route_ca(&self, request: Request<RotateRouteCaRequest>) -> Reply {
+        let mut next = internal::new_ca(&*self.driver.env.clock)?;
+        next.account_url = format!("/{}", fingerprint(&next.cert_pem));
+        self.commit(|view| {
+            let current = view.route_authorities().get(RouteAuthority::INTERNAL);
+            let current = current.filter(|ca| ca.cert_pem == request.get_ref().current_cert_pem);
+            Vec::from_iter(current.map(|ca| update(RouteAuthority { meta: ca.meta, ..next.clone() })))
+        })
+        .await
+    }
+
+    async fn deactivate_acme_account(&self, request: Request<DeactivateAcmeAccountRequest>) -> Reply {
+        let (url, view, driver) = (request.into_inner().account_url, self.linearizable_view().await?, &self.driver);
+        let Some(account) = current_account(&view).filter(|account| account.url == url) else {
+            return Ok(Response::new(RouteKeyResponse {}));
+        };
+        match driver.request(async { driver.client()?.deactivate_account(&account).await }).await {
+            Err(error) if is_account_lost(&error) => {}
+            result => result.map_err(acme_error)?,
+        }
+        self.commit(|view| {
+            let stored = view.route_authorities().get(&account.server.directory).filter(|it| it.account_url == url);
+            Vec::from_iter(
+                stored
+                    .map(|it| update(RouteAuthority { id: it.id.clone(), meta: it.meta, ..RouteAuthority::default() })),
+            )
+        })
+        .await
+    }
+
+    async fn wait_for_proxies(&self, _: Request<WaitForProxiesRequest>) -> Reply {
+        let view = self.linearizable_view().await?;
+        let versions = view.route_certificates().values().filter_map(|record| Some(record.meta?.version));
+        let applied = self.driver.proxies.wait_applied(versions.max().unwrap_or_default());
+        self.driver.env.clock.timeout(PROXY_TIMEOUT, applied).await.map_err(|_| {
+            Error::conflict("the new certificates are stored, but no proxy has confirmed them: see `skep route ls`")
+        })?;
+        Ok(Response::new(RouteKeyResponse {}))
+    }
+}
+
+fn select_hosts<'a>(known: BTreeSet<&'a str>, requested: &[String]) -> Result<BTreeSet<&'a str>, Error> {
+    if requested.is_empty() {
+        return Ok(known);
+    }
+    let find = |text: &String| {
+        let name = skep_routes::route_name(text).map_err(|error| Error::bad_argument(error.to_string()))?;
+        let host = name.split('/').next().unwrap_or_default();
+        known
+            .get(host)
+            .copied()
+            .ok_or_else(|| Error::not_found(format!("the swarm has no certificate for {host}: see `skep route ls`")))
+    };
+    requested.iter().map(find).collect()
+}
+
+fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> RouteKey {
+    let (record, tls) = (record_of(view, host), resolved.certificates.get(host));
+    let is_internal = record.issuer.starts_with(RouteAuthority::INTERNAL);
+    RouteKey {
+        host: host.to_owned(),
+        fingerprint: fingerprint(&record.chain_pem),
+        is_served: is_served(view, resolved, host),
+        secret: if let Some(Tls::Secret(name)) = tls { name.clone() } else { String::new() },
+        is_internal,
+        is_revocable: !is_internal && record.expires_at_ns > now_ns,
+        has_former_root: is_internal && record.issuer != internal::current_issuer_id(view),
+        error: tls.and_then(|tls| renewal_obstacle(view, host, tls, now_ns)).unwrap_or_default(),
+    }
+}
+
+fn is_served(view: &View, resolved: &Resolved, host: &str) -> bool {
+    view.enabled_proxy().is_some() && matches!(resolved.certificates.get(host), Some(Tls::Acme | Tls::Internal))
+}
+
+fn fingerprint(pem: &str) -> String {
+    if pem.is_empty() { String::new() } else { URL_SAFE_NO_PAD.encode(digest(&SHA256, pem.as_bytes())) }
+}
+
+/// `None` if the certificate has been replaced or removed.
+fn find_record(view: &View, request: &RouteKeyRequest) -> Option<RouteCertificate> {
+    let record = view.route_certificates().get(&request.host)?;
+    (fingerprint(&record.chain_pem) == request.fingerprint).then(|| RouteCertificate::clone(record))
+}
+
+/// Also while the proxy or ACME is off.
+fn configured_server(view: &View) -> AcmeServer {
+    acme_server(&view.cluster().and_then(|cluster| cluster.spec.proxy.clone()).unwrap_or_default())
+}
+
+fn current_account(view: &View) -> Option<AcmeAccount> {
+    find_account(view, &configured_server(view).directory)
+}
+
+fn find_account(view: &View, directory: &str) -> Option<AcmeAccount> {
+    let stored = view.route_authorities().get(directory)?;
+    if stored.id == RouteAuthority::INTERNAL || stored.account_url.is_empty() {
+        return None;
+    }
+    let mut server = configured_server(view);
+    if server.directory != directory {
+        server = AcmeServer { directory: directory.to_owned(), ca_pem: String::new() };
+    }
+    Some(AcmeAccount { server, url: stored.account_url.clone(), key_der: stored.key_der.clone() })
+}
+
+fn acme_error(error: AcmeError) -> Error {
+    Error::conflict(Failure::from(error).message)
+}

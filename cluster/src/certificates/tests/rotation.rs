@@ -1,0 +1,100 @@
+//! Replacing keys on request. No leader runs during a request, so each test also shows that the next leader completes it.
+
+use std::sync::Arc;
+
+use tonic::Request;
+
+use super::{Fixture, HOST, HOUR};
+use crate::api::route_keys_server::RouteKeys;
+use crate::api::{DeactivateAcmeAccountRequest, ListRouteKeysResponse, RotateRouteCaRequest, RouteKeyRequest};
+use crate::certificates::{KeyRotation, root_ca};
+use crate::env::{AgentEnv, SeededRng};
+use crate::executor::{AcmeError, ChallengeKind};
+
+async fn list(service: &KeyRotation) -> ListRouteKeysResponse {
+    service.list_route_keys(Request::new(Default::default())).await.unwrap().into_inner()
+}
+
+/// A swarm with one certificate, its service, and requests about that certificate.
+async fn issued(tls: &str) -> (Arc<Fixture>, KeyRotation, impl Fn() -> Request<RouteKeyRequest>) {
+    let swarm = Fixture::new(&[HOST], tls).await;
+    swarm.lead(10).await;
+    let env = AgentEnv::simulated(swarm.clock.clone(), Arc::new(SeededRng::new(1)));
+    let service = KeyRotation::new(swarm.clone(), None, Some(swarm.clone()), swarm.clone(), env);
+    let request = RouteKeyRequest { host: HOST.into(), fingerprint: list(&service).await.keys.remove(0).fingerprint };
+    (swarm, service, move || Request::new(request.clone()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_renewal_request_replaces_the_key_once() {
+    let (swarm, service, request) = issued("acme").await;
+    let old_key = swarm.record(HOST).key_pem;
+    for _ in 0..2 {
+        service.renew_route_key(request()).await.unwrap();
+        swarm.lead(10).await;
+        swarm.assert_issued(2);
+    }
+    assert_ne!(swarm.record(HOST).key_pem, old_key);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_renewal_keeps_the_certificate_and_is_reported_after_both_challenges() {
+    let (swarm, service, request) = issued("acme").await;
+    swarm.server().blocked = vec![ChallengeKind::Http, ChallengeKind::TlsAlpn];
+    service.renew_route_key(request()).await.unwrap();
+    swarm.lead(2).await;
+    assert_eq!(list(&service).await.keys[0].error, "");
+    swarm.lead(10).await;
+    let key = list(&service).await.keys.remove(0);
+    assert!(key.error.contains("port 443") && key.fingerprint == request().get_ref().fingerprint, "{key:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_key_of_a_removed_route_is_discarded() {
+    let (swarm, service, request) = issued("internal").await;
+    swarm.set_routes(&[], "internal").await;
+    assert_eq!(list(&service).await.keys.len(), 1);
+    service.renew_route_key(request()).await.unwrap();
+    assert_eq!(swarm.record(HOST).key_pem, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_certificate_is_replaced_without_a_further_request() {
+    let (swarm, service, request) = issued("acme").await;
+    for _ in 0..2 {
+        service.revoke_route_key(request()).await.unwrap();
+    }
+    assert!(swarm.server().revoked.contains(&swarm.record(HOST).chain_pem));
+    swarm.lead_after(HOUR).await;
+    swarm.assert_issued(2);
+    service.revoke_route_key(request()).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_account_is_kept_until_the_server_has_deactivated_it() {
+    let (swarm, service, _) = issued("acme").await;
+    let url = list(&service).await.acme_account_url;
+    let request = || Request::new(DeactivateAcmeAccountRequest { account_url: url.clone() });
+    swarm.server().error = Some(AcmeError::Unreachable("down".into()));
+    service.deactivate_acme_account(request()).await.unwrap_err();
+    assert_eq!(list(&service).await.acme_account_url, url);
+    swarm.server().error = None;
+    service.deactivate_acme_account(request()).await.unwrap();
+    assert_eq!(list(&service).await.acme_account_url, "");
+    assert!(swarm.server().accounts.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_new_root_reissues_the_internal_certificates() {
+    let (swarm, service, _) = issued("internal").await;
+    let root = async || root_ca(&swarm.store, &*swarm.clock).await.unwrap();
+    for _ in 0..2 {
+        let request = RotateRouteCaRequest { current_cert_pem: root().await };
+        service.rotate_route_ca(Request::new(request.clone())).await.unwrap();
+        let rotated = root().await;
+        assert!(rotated != request.current_cert_pem && list(&service).await.keys[0].has_former_root);
+        service.rotate_route_ca(Request::new(request)).await.unwrap();
+        swarm.lead(1).await;
+        swarm.assert_trusted(HOST, HOST, &rotated);
+    }
+}
