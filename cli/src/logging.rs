@@ -14,6 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
 use self::queue::{FlushGuard, Queue};
+use crate::format::printable::Writer;
 use crate::traces::Traces;
 
 /// The level of `-l` and `-D`, or else `default`.
@@ -28,7 +29,7 @@ pub(crate) fn resolve_log_level(asked: Option<&str>, debug: bool, default: &str)
 
 /// Starts logging to the standard error.
 pub(crate) fn init_stderr_logging(level: &str) -> Result<()> {
-    init_logging_with_writer(level, BoxMakeWriter::new(std::io::stderr), None)
+    init_logging_with_writer(level, BoxMakeWriter::new(|| Writer(std::io::stderr())), None)
 }
 
 /// Starts an agent's non-blocking log, to `file` or stderr. Dropping the result flushes it.
@@ -40,9 +41,9 @@ pub(crate) fn init_non_blocking_logging(
     let queue = match file {
         Some(path) => {
             let log = File::options().create(true).append(true).open(path);
-            Queue::spawn_writer_thread(log.with_context(|| format!("cannot open the log {}", path.display()))?)
+            Queue::spawn_writer_thread(Writer(log.with_context(|| format!("cannot open the log {}", path.display()))?))
         }
-        None => Queue::spawn_writer_thread(std::io::stderr()),
+        None => Queue::spawn_writer_thread(Writer(std::io::stderr())),
     };
     let queue = queue.context("cannot start the thread that writes the log")?;
     init_logging_with_writer(level, BoxMakeWriter::new(queue.clone()), traces)?;

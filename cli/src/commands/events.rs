@@ -19,7 +19,7 @@ use crate::args::system::Events;
 use crate::context::{self, Node};
 use crate::failure::Failure;
 use crate::format::human::local_time_zone;
-use crate::format::output;
+use crate::format::{output, printable};
 use crate::parse::filter;
 
 /// `events`
@@ -114,10 +114,11 @@ impl EventFormat {
     /// Prints an event. Returns false if the reader has closed the pipe.
     fn print_event(&self, event: &Message) -> Result<bool> {
         let text = match self {
-            Self::Line => format_event_line(event, &local_time_zone()),
-            Self::Json => serde_json::to_string(event)?,
+            Self::Line => printable::line(&format_event_line(event, &local_time_zone())),
+            Self::Json => printable::json(&serde_json::to_string(event)?),
             Self::Template(template) => {
-                template.render(&event_template_fields(event)).map_err(|error| anyhow!(error))?
+                output::render_for_stdout(&event_template_fields(event), |fields| template.render(fields))
+                    .map_err(|error| anyhow!(error))?
             }
         };
         let mut out = std::io::stdout().lock();

@@ -119,7 +119,7 @@ fn list_volumes_of_all_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
             "Size": volume.size.map_or_else(|| "N/A".to_owned(), |size| human::size(size as f64, 4)),
             "Service": volume.slots.join(","),
             "LastBackup": volume.last_backup.map_or_else(|| "never".to_owned(), |time| human::format_time_ago(time, now)),
-            "Problem": volume.problem.replace(char::is_control, " "),
+            "Problem": volume.problem,
             "DataID": data_id,
             "Label": volume.labels,
         })

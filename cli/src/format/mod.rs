@@ -1,5 +1,8 @@
 //! Output formatting: human-readable sizes and times, tables, templates and progress bars.
 
+#[macro_use]
+pub(crate) mod printable;
+
 pub(crate) mod archive;
 pub(crate) mod build;
 pub(crate) mod human;

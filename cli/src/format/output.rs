@@ -1,10 +1,12 @@
 //! Prints the output of `ls` and `inspect` commands as a table, JSON or a `--format` template.
 
+use std::io::IsTerminal;
+
 use anyhow::{Result, anyhow};
 use serde_json::Value;
 use skep_engine::template::{self, Data};
 
-use super::table;
+use super::{printable, table};
 
 /// A column of a list: its header and the field that fills it.
 pub(crate) type Column = (&'static str, &'static str);
@@ -26,11 +28,14 @@ impl List<'_> {
     /// Prints it: `-q` prints the `id_field` only.
     pub(crate) fn print(&self, format: Option<&str>, quiet: Option<&str>) -> Result<()> {
         let text = match (quiet, non_empty_format(format)) {
-            (Some(field), None) => self.rows.iter().map(|row| format!("{}\n", field_as_text(row, field))).collect(),
-            (_, None | Some("table")) => self.render_default_table(),
-            (_, Some("json")) => {
-                self.sorted_rows().map(|row| format!("{}\n", strip_template_method_field(row))).collect()
+            (Some(field), None) => {
+                self.rows.iter().map(|row| format!("{}\n", printable::line(&field_as_text(row, field)))).collect()
             }
+            (_, None | Some("table")) => self.render_default_table(),
+            (_, Some("json")) => self
+                .sorted_rows()
+                .map(|row| printable::json(&format!("{}\n", strip_template_method_field(row))))
+                .collect(),
             (_, Some(format)) => match format.strip_prefix("table") {
                 Some(rest) if rest.starts_with([' ', '\t']) || rest.starts_with("\\t") => {
                     self.render_template_as_table(rest.trim_start())?
@@ -38,7 +43,7 @@ impl List<'_> {
                 _ => self.render_with_template(format)?,
             },
         };
-        print(&text)
+        print_verbatim(&text)
     }
 
     fn render_default_table(&self) -> String {
@@ -63,7 +68,7 @@ impl List<'_> {
         let template = template::compile(format, Data::Row).map_err(|error| anyhow!(error))?;
         let mut text = String::new();
         for row in self.sorted_rows() {
-            text.push_str(&template.render_row(&row).map_err(|error| anyhow!(error))?);
+            text.push_str(&render_for_stdout(&row, |row| template.render_row(row)).map_err(|error| anyhow!(error))?);
             text.push('\n');
         }
         Ok(text)
@@ -78,7 +83,9 @@ impl List<'_> {
             .map(|(title, field)| ((*field).to_owned(), Value::String((*title).to_owned())))
             .collect();
         let header = template.render_headers(&Value::Object(headers)).map_err(|error| anyhow!(error))?;
-        Ok(table::align_tab_separated(&format!("{header}\n{}", self.render_with_template(format)?)))
+        let rows = self.rows.iter().map(|row| printable::value(row, printable::line)).collect();
+        let body = List { rows, ..*self }.render_with_template(format)?;
+        Ok(table::align_tab_separated(&format!("{header}\n{body}")))
     }
 }
 
@@ -89,7 +96,7 @@ pub(crate) fn non_empty_format(format: Option<&str>) -> Option<&str> {
 
 /// Clears the screen before a live table is redrawn, unless `--format` is given, as in Docker.
 pub(crate) fn clear_for_redraw(format: Option<&str>) -> Result<()> {
-    if non_empty_format(format).is_none() { print("\x1b[H\x1b[2J") } else { Ok(()) }
+    if non_empty_format(format).is_none() { print_verbatim("\x1b[H\x1b[2J") } else { Ok(()) }
 }
 
 /// Removes the field that backs a row's template method.
@@ -110,25 +117,31 @@ fn field_as_text(row: &Value, field: &str) -> String {
 
 /// Prints the objects of an `inspect`: an array, or by a template one line each.
 pub(crate) fn print_inspect_output(objects: &[Value], format: Option<&str>) -> Result<()> {
-    let text = match non_empty_format(format) {
-        None => format!("{}\n", to_indented_json(&Value::Array(objects.to_vec()))?),
-        Some("json") => format!("{}\n", Value::Array(objects.to_vec())),
+    match non_empty_format(format) {
+        None => print_json(to_indented_json(&Value::Array(objects.to_vec()))?),
+        Some("json") => print_json(Value::Array(objects.to_vec())),
         Some(format) => {
             let template = template::compile(format, Data::Object).map_err(|error| anyhow!(error))?;
             let mut text = String::new();
             for object in objects {
-                text.push_str(&template.render(object).map_err(|error| anyhow!(error))?);
+                text.push_str(
+                    &render_for_stdout(object, |object| template.render(object)).map_err(|error| anyhow!(error))?,
+                );
                 text.push('\n');
             }
-            text
+            print_verbatim(&text)
         }
-    };
-    print(&text)
+    }
+}
+
+/// Renders a template as [`printable::template`] does, for the standard output.
+pub(crate) fn render_for_stdout<E>(data: &Value, render: impl Fn(&Value) -> Result<String, E>) -> Result<String, E> {
+    printable::template(data, std::io::stdout().is_terminal(), render)
 }
 
 /// Prints a single object; as JSON, it is not wrapped in an array.
 pub(crate) fn print_single_object(object: Value, format: &str) -> Result<()> {
-    if format == "json" { print_line(object) } else { print_inspect_output(&[object], Some(format)) }
+    if format == "json" { print_json(object) } else { print_inspect_output(&[object], Some(format)) }
 }
 
 /// JSON with docker's four spaces.
@@ -140,8 +153,18 @@ pub(crate) fn to_indented_json(value: &Value) -> Result<String> {
     Ok(String::from_utf8(bytes)?)
 }
 
-/// Writes to stdout; a closed pipe is not an error.
+/// Writes text to stdout, without control characters; a closed pipe is not an error.
 pub(crate) fn print(text: &str) -> Result<()> {
+    print_verbatim(&printable::lines(text))
+}
+
+/// Prints encoded JSON and a line end.
+pub(crate) fn print_json(encoded: impl std::fmt::Display) -> Result<()> {
+    print_verbatim(&printable::json(&format!("{encoded}\n")))
+}
+
+/// As [`print()`], for a document that must stay exact, or clean text with escape sequences added.
+pub(crate) fn print_verbatim(text: &str) -> Result<()> {
     use std::io::Write;
     match std::io::stdout().lock().write_all(text.as_bytes()).and_then(|()| std::io::stdout().lock().flush()) {
         Err(failure) if failure.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -176,6 +199,14 @@ mod tests {
             "NAME      SIZE\nweb       1kB\n"
         );
         assert_eq!(list().render_with_template("{{.ID}}").unwrap(), "abc\n");
+    }
+
+    #[test]
+    fn a_value_cannot_add_a_row_or_a_column() {
+        let list = List { rows: vec![json!({"ID": "a\nb\tc", "Names": "\x1b[2J"})], ..list() };
+        let expected = "ID        NAME\na b c      [2J\n";
+        assert_eq!(list.render_default_table(), expected);
+        assert_eq!(list.render_template_as_table("{{.ID}}\\t{{.Names}}").unwrap(), expected);
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl PullProgress {
             bar.set_length(total);
             bar.set_position(current);
         }
-        bar.set_message(words::layer_status(event));
+        bar.set_message(super::printable::line(&words::layer_status(event)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tables as docker lays them out: columns at least 10 wide, 3 spaces between them, the last one ragged.
 
+use super::printable;
+
 const WIDTH_MIN: usize = 10;
 const PADDING: usize = 3;
 
@@ -10,6 +12,11 @@ pub(crate) fn format_aligned_rows(rows: &[Vec<String>]) -> String {
 
 /// As [`format_aligned_rows`], with columns at least `width_min` wide.
 pub(crate) fn format_with_min_width(width_min: usize, rows: &[Vec<String>]) -> String {
+    let clean = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
+    align(width_min, &Vec::from_iter(rows.iter().map(clean)))
+}
+
+fn align(width_min: usize, rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let longest = rows.iter().filter(|row| column + 1 < row.len()).map(|row| cell_char_count(&row[column])).max();
@@ -30,10 +37,10 @@ pub(crate) fn format_with_min_width(width_min: usize, rows: &[Vec<String>]) -> S
     text
 }
 
-/// Tab-separated lines, aligned.
-pub(crate) fn align_tab_separated(lines: &str) -> String {
+/// Tab-separated lines, aligned. They keep the control characters of the user's template.
+pub(super) fn align_tab_separated(lines: &str) -> String {
     let rows: Vec<Vec<String>> = lines.lines().map(|line| line.split('\t').map(str::to_owned).collect()).collect();
-    format_aligned_rows(&rows)
+    align(WIDTH_MIN, &rows)
 }
 
 fn cell_char_count(cell: &str) -> usize {

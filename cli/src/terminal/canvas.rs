@@ -8,6 +8,7 @@ use ratatui::layout::{Position, Size};
 use ratatui::style::{Color, Modifier};
 
 use super::raw;
+use crate::format::printable;
 
 /// The default size, if the terminal reports none.
 const DEFAULT_SIZE: (u16, u16) = (24, 80);
@@ -82,7 +83,7 @@ impl Backend for Canvas {
                 self.append_text(&format!("\x1b[{};{}H", u32::from(y) + 1, u32::from(x) + 1));
             }
             self.set_style(cell.fg, cell.modifier);
-            self.append_text(cell.symbol());
+            self.append_text(&printable::line(cell.symbol()));
             next = Some((x.saturating_add(1), y));
         }
         Ok(())

@@ -5,6 +5,8 @@ use std::os::fd::AsFd;
 
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
+use crate::format::printable;
+
 /// The longest line that a terminal gives at once.
 const LINE_BYTES_MAX: usize = 4096;
 
@@ -14,7 +16,7 @@ const LINE_BYTES_MAX: usize = 4096;
 /// [`io::ErrorKind::Interrupted`] if the user presses Ctrl-C, or the terminal's I/O error.
 pub(crate) fn prompt_for_line(question: &str, is_secret: bool) -> io::Result<String> {
     let mut out = io::stdout().lock();
-    let mut put = || write!(out, "{question}").and_then(|()| out.flush());
+    let mut put = || write!(out, "{}", printable::lines(question)).and_then(|()| out.flush());
     let stdin = io::stdin();
     if !is_secret {
         put()?;

@@ -20,15 +20,7 @@ pub(in crate::commands) fn describe_snapshot(entry: &CatalogEntry) -> String {
     let SnapshotSummary { id, time, volume, hostname, bytes, origin, slots, .. } = entry.into();
     let subject = if volume.is_empty() { "the swarm" } else { &volume };
     let (source, size) = ([vec![hostname], slots].concat().join(", "), human::size(bytes as f64, 4));
-    printable(&format!(
-        "snapshot {} of {subject} ({time:.0}, origin {origin}, {source}, {size})",
-        short_snapshot_id(&id)
-    ))
-}
-
-/// Any node that uses a repository can write its tags.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    format!("snapshot {} of {subject} ({time:.0}, origin {origin}, {source}, {size})", short_snapshot_id(&id))
 }
 
 pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
@@ -78,13 +70,13 @@ fn snapshot_row(snapshot: &SnapshotSummary) -> Value {
     json!({
         "ID": short_snapshot_id(&snapshot.id),
         "Time": format!("{:.0}", snapshot.time),
-        "Volume": printable(if snapshot.volume.is_empty() { "<swarm>" } else { &snapshot.volume }),
-        "Node": printable(&snapshot.hostname),
+        "Volume": if snapshot.volume.is_empty() { "<swarm>" } else { &snapshot.volume },
+        "Node": snapshot.hostname,
         "Size": human::size(snapshot.bytes as f64, 4),
-        "Origin": printable(&snapshot.origin),
-        "Service": printable(&snapshot.slots.join(",")),
+        "Origin": snapshot.origin,
+        "Service": snapshot.slots.join(","),
         "Note": notes.join(","),
-        "DataID": printable(&snapshot.data_id),
-        "Set": printable(&snapshot.set),
+        "DataID": snapshot.data_id,
+        "Set": snapshot.set,
     })
 }

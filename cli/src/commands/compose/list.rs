@@ -67,7 +67,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
 /// Prints a table or a single JSON array, as Docker Compose does for all commands but `ps`.
 fn print_table_or_json(list: List<'_>, format: Option<&str>) -> Result<i32> {
     match format {
-        Some("json") => output::print_line(Value::Array(list.rows))?,
+        Some("json") => output::print_json(Value::Array(list.rows))?,
         format => list.print(format, None)?,
     }
     Ok(0)

@@ -108,7 +108,7 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
     let config = project::config_from_flags(flags, &args.named, args.no_interpolate)?;
     if !args.quiet {
         let text = if args.format.as_deref() == Some("json") { Ok(config.to_json()) } else { config.to_yaml() };
-        output::print(&text.map_err(|error| anyhow!(error))?)?;
+        output::print_verbatim(&text.map_err(|error| anyhow!(error))?)?;
     }
     Ok(0)
 }

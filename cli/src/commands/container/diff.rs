@@ -7,6 +7,7 @@ use skep_engine::Error;
 
 use crate::args::container::Diff;
 use crate::context::Node;
+use crate::format::printable;
 
 /// `diff`
 pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> {
@@ -17,7 +18,7 @@ pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> 
             1 => 'A',
             _ => 'D',
         };
-        writeln!(out, "{letter} {}", change.path)
+        writeln!(out, "{letter} {}", printable::line(&change.path))
     });
     let told = told.and_then(|()| out.flush().map_err(Error::Pipe));
     match told {

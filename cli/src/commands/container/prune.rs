@@ -1,7 +1,5 @@
 //! `container prune`, and the confirmation prompt and report shared by all `prune` commands.
 
-use std::io::Write;
-
 use anyhow::Result;
 use skep_engine::containers::PruneContainers;
 use skep_engine::maintenance::PruneSelection;
@@ -31,8 +29,7 @@ pub(crate) fn prune_containers(node: &Node, args: &Prune) -> Result<i32> {
 
 /// Prompts for confirmation, as Docker does. No input counts as no.
 pub(crate) fn prompt_confirmation(warning: &str) -> Result<bool> {
-    print!("{warning}\nAre you sure you want to continue? [y/N] ");
-    std::io::stdout().flush()?;
+    output::print(&format!("{warning}\nAre you sure you want to continue? [y/N] "))?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     let yes = matches!(answer.trim(), "y" | "Y" | "yes");

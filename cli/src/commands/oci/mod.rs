@@ -125,7 +125,7 @@ fn log_warnings(warnings: &[String]) {
 }
 
 fn print_json_pretty(document: &Value) -> Result<i32> {
-    output::print_line(serde_json::to_string_pretty(document)?)?;
+    output::print_json(serde_json::to_string_pretty(document)?)?;
     Ok(0)
 }
 

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use skep_engine::services::progress::{Event, JobProgress, Tasks};
 use skep_engine::swarm::Swarm;
 
-use crate::format::{human, output};
+use crate::format::{human, output, printable};
 
 /// With more tasks than this, no per-task progress bars are shown.
 const BARS_MAX: usize = 20;
@@ -183,7 +183,7 @@ impl StatusLines {
     fn print_final_message(&self, text: &str) {
         if !self.quiet {
             // Write errors are ignored, as for the other lines.
-            writeln!(std::io::stdout(), "{text}").ok();
+            output::print_line(text).ok();
         }
     }
 
@@ -198,13 +198,14 @@ impl StatusLines {
             Some((_, old)) => text.clone_into(old),
             None => self.lines.push((name.to_owned(), text.to_owned())),
         }
+        let line = printable::line(&format!("{name}: {text}"));
         let mut out = std::io::stdout().lock();
         let written = match (self.terminal, position) {
             (true, Some(position)) => {
                 let up = self.lines.len() - position;
-                write!(out, "\x1b[{up}A\r\x1b[2K{name}: {text}\x1b[{up}B\r")
+                write!(out, "\x1b[{up}A\r\x1b[2K{line}\x1b[{up}B\r")
             }
-            _ => writeln!(out, "{name}: {text}"),
+            _ => writeln!(out, "{line}"),
         };
         // The reader may have closed the pipe; the service converges anyway.
         written.and_then(|()| out.flush()).ok();

@@ -13,7 +13,7 @@ use skep_engine::time::parse_time_arg;
 use crate::args::service::Logs;
 use crate::commands::container::logs::{parse_tail, write_prefixed_line};
 use crate::context::{self, Node};
-use crate::format::human;
+use crate::format::{human, printable};
 
 /// `service logs`
 pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
@@ -35,7 +35,7 @@ pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
             };
             let time = if args.timestamps { format!("{} ", human::rfc3339(line.time)) } else { String::new() };
             let before = time + &names.resolve_line_prefix(&line).await + &names.resolve_details_prefix(&line).await;
-            if !write_prefixed_line(line.stream, &before, &line.line)? {
+            if !write_prefixed_line(line.stream, &printable::line(&before), &line.line)? {
                 return Ok(0);
             }
         }

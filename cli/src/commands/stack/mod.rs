@@ -32,7 +32,7 @@ fn print_stack_config(args: &Config) -> Result<i32> {
     if let Some(project) = config.project() {
         skep_engine::stacks::validate_routes(project)?;
     }
-    output::print(&config.to_yaml().map_err(anyhow::Error::new)?)?;
+    output::print_verbatim(&config.to_yaml().map_err(anyhow::Error::new)?)?;
     Ok(0)
 }
 

@@ -13,7 +13,7 @@ use super::{deploy, load_stack_project};
 use crate::args::stack::Plan as Flags;
 use crate::commands::compose::project::print_warnings;
 use crate::context::{self, Node};
-use crate::format::{archive, output};
+use crate::format::{archive, output, printable};
 
 /// The human-readable format.
 pub(crate) const PRETTY: &str = "pretty";
@@ -44,11 +44,11 @@ pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
 pub(crate) fn print_plan(plan: &Plan, format: &str) -> Result<i32> {
     let code = i32::from(plan.refusals() > 0);
     if format != PRETTY {
-        return output::print_line(output::to_indented_json(&serde_json::to_value(plan)?)?).map(|()| code);
+        return output::print_json(output::to_indented_json(&serde_json::to_value(plan)?)?).map(|()| code);
     }
     print_warnings(&plan.warnings);
     let is_coloured = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    output::print(&format_plan(plan, is_coloured)).map(|()| code)
+    output::print_verbatim(&format_plan(plan, is_coloured)).map(|()| code)
 }
 
 /// The symbol, colour and description of an action.
@@ -64,8 +64,8 @@ fn action_style(action: Action) -> (char, u8, &'static str) {
 
 fn format_plan(plan: &Plan, is_coloured: bool) -> String {
     let paint = |colour: u8, text: &str| match is_coloured {
-        true => format!("\x1b[{colour}m{text}\x1b[0m"),
-        false => text.to_owned(),
+        true => format!("\x1b[{colour}m{}\x1b[0m", printable::lines(text)),
+        false => printable::lines(text),
     };
     let mut text = String::new();
     for step in &plan.steps {
@@ -87,7 +87,7 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
             writeln!(
                 text,
                 "    tasks: {}{}",
-                step.tasks.join(", "),
+                printable::line(&step.tasks.join(", ")),
                 describe_rollout(step.parallelism, step.order.as_deref())
             )
             .ok();

@@ -42,7 +42,7 @@ fn export_key(args: &SnapshotExportKey) -> Result<i32> {
 fn inspect_snapshot(args: &SnapshotInspect) -> Result<i32> {
     let unlock_key = args.key.as_deref().map(unlock_key_for).transpose()?.flatten();
     let description = snapshot::describe_with_unlock_key(&args.file, args.key.as_deref(), unlock_key.as_deref())?;
-    output::print_line(serde_json::to_string_pretty(&description)?)?;
+    output::print_json(serde_json::to_string_pretty(&description)?)?;
     Ok(0)
 }
 

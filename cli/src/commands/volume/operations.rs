@@ -119,7 +119,7 @@ pub(super) fn list_operations(node: &Node, args: &Output) -> Result<i32> {
             "Time": time,
             "Size": human::size(operation.bytes as f64, 4),
             "Snapshot": operation.snapshot,
-            "Message": operation.message.replace(char::is_control, " "),
+            "Message": operation.message,
         })
     };
     let list = List {

@@ -54,7 +54,7 @@ impl BuildDisplay {
         if !matches!(shown.way, Renderer::Raw) {
             shown.steps.apply_update(news, Timestamp::now());
         } else if news.place.is_none() {
-            eprintln!("{}", news.to_json());
+            eprintln!("{}", super::printable::json(&news.to_json().to_string()));
         }
     }
 
@@ -70,7 +70,8 @@ impl BuildDisplay {
         if let Renderer::Screen(screen) = &shown.way {
             screen.print_final_state(&shown.steps);
         }
-        eprint!("{}", shown.steps.format_failed_steps());
+        // The output of build steps is container output, and keeps its colours.
+        std::eprint!("{}", shown.steps.format_failed_steps());
     }
 
     fn lock_state(&self) -> MutexGuard<'_, ProgressState> {
@@ -81,7 +82,7 @@ impl BuildDisplay {
 impl ProgressState {
     fn render_progress(&mut self) {
         match &mut self.way {
-            Renderer::Plain(plain) => eprint!("{}", plain.render_new_lines(&self.steps, Timestamp::now())),
+            Renderer::Plain(plain) => std::eprint!("{}", plain.render_new_lines(&self.steps, Timestamp::now())),
             Renderer::Screen(screen) => screen.draw_steps(&self.steps),
             Renderer::Quiet | Renderer::Raw => {}
         }

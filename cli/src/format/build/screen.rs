@@ -4,6 +4,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use jiff::Timestamp;
 
 use super::steps::{Step, StepOutcome, Steps, format_byte_progress, seconds};
+use crate::format::printable;
 use crate::terminal;
 
 /// How many output lines of a step are shown.
@@ -93,7 +94,7 @@ fn format_row_with_time(text: &str, seconds: f64, columns: usize) -> String {
 
 /// Strips control characters, which could move the cursor, and truncates to the line width.
 fn sanitize_line(text: &str, columns: usize) -> String {
-    text.chars().filter(|character| !character.is_control()).take(columns).collect()
+    text.chars().filter(|character| !printable::is_control(*character)).take(columns).collect()
 }
 
 #[cfg(test)]

@@ -1,0 +1,109 @@
+//! Keeps text from images, nodes and servers from controlling the terminal.
+//!
+//! Tables, [`super::output`], the log and this crate's `eprintln!` pass through here, so commands need not clean what they print.
+
+use std::io::{self, Write};
+
+use serde_json::Value;
+
+/// Shadows the standard macro. `std::eprint!` writes unchanged.
+macro_rules! eprint {
+    ($($argument:tt)*) => { std::eprint!("{}", $crate::format::printable::lines(&format!($($argument)*))) };
+}
+
+/// Shadows the standard macro. `std::eprintln!` writes unchanged.
+macro_rules! eprintln {
+    () => { std::eprintln!() };
+    ($($argument:tt)*) => { std::eprintln!("{}", $crate::format::printable::lines(&format!($($argument)*))) };
+}
+
+/// C0, DEL, C1, and Unicode's line separators and bidirectional controls.
+pub(crate) fn is_control(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Replaces each control character with a space.
+pub(crate) fn line(text: &str) -> String {
+    text.replace(is_control, " ")
+}
+
+/// As [`line()`], but keeps tabs and line ends.
+pub(crate) fn lines(text: &str) -> String {
+    let clean = |part: &str| part.replace(|c| is_control(c) && !matches!(c, '\n' | '\t'), " ");
+    Vec::from_iter(text.split("\r\n").map(clean)).join("\r\n")
+}
+
+/// Escapes the control characters that JSON allows in strings. The value stays the same.
+pub(crate) fn json(encoded: &str) -> String {
+    let mut escaped = String::with_capacity(encoded.len());
+    for character in encoded.chars() {
+        match character > ' ' && is_control(character) {
+            true => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+/// Cleans all strings and keys of a value.
+pub(crate) fn value(data: &Value, clean: fn(&str) -> String) -> Value {
+    match data {
+        Value::String(text) => clean(text).into(),
+        Value::Array(items) => items.iter().map(|item| value(item, clean)).collect(),
+        Value::Object(fields) => fields.iter().map(|(key, field)| (clean(key), value(field, clean))).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Renders a template. On a terminal, only control characters of the template itself remain; a pipe gets the exact data.
+pub(crate) fn template<E>(
+    data: &Value,
+    is_terminal: bool,
+    render: impl Fn(&Value) -> Result<String, E>,
+) -> Result<String, E> {
+    let text = render(data)?;
+    if !is_terminal || lines(&text) == text { Ok(text) } else { render(&value(data, lines)) }
+}
+
+/// Applies [`lines`] to each write, which must consist of whole characters.
+pub(crate) struct Writer<W>(pub W);
+
+impl<W: Write> Write for Writer<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all(lines(&String::from_utf8_lossy(bytes)).as_bytes()).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "é\x1b[2J\u{9b}\u{202e}\x7f\r日\t\r\n";
+
+    #[test]
+    fn control_characters_become_spaces() {
+        assert_eq!(line(TEXT), "é [2J    日   ");
+        assert_eq!(lines(TEXT), "é [2J    日\t\r\n");
+    }
+
+    #[test]
+    fn json_keeps_its_value() {
+        let escaped = json(&Value::from(TEXT).to_string());
+        assert!(!escaped.contains(is_control));
+        assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), TEXT);
+    }
+
+    #[test]
+    fn a_template_keeps_its_colours_and_a_pipe_gets_the_exact_data() {
+        let render = |data: &Value| data[0].as_str().map(|text| format!("\x1b[1m{text}")).ok_or(());
+        let data = Value::from(["a\x1bb"]);
+        assert_eq!(template(&data, true, render).unwrap(), "\x1b[1ma b");
+        assert_eq!(template(&data, false, render).unwrap(), "\x1b[1ma\x1bb");
+    }
+}
