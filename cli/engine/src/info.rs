@@ -140,7 +140,7 @@ fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {
     let findings = runtime.net().diagnose().unwrap_or_default();
     let findings = findings.iter().map(|finding| format!("{} ({})", finding.problem, finding.remedy));
     let problems = devices.problems().iter().map(|problem| format!("CDI: {problem}"));
-    findings.chain(problems).chain(runtime.ignored_docker_settings()).collect()
+    findings.chain(problems).chain(runtime.ignored_docker_settings()).chain(selinux::host_warning()).collect()
 }
 
 /// The built-in plugins, under Docker's names.

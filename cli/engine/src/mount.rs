@@ -1,6 +1,8 @@
 //! The user-facing mount specification of containers and services: validation, and conversion to the swarm's and the
 //! runtime's types.
 
+pub mod relabel;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;

@@ -34,6 +34,8 @@ pub(crate) fn parse_mount(text: &str) -> Result<MountSpec, String> {
     }
     if mount.kind == Kind::Bind {
         mount.source = resolve_relative_host_path(&mount.source);
+    } else if !mount.relabel.is_empty() {
+        return Err("relabel is only for type=bind: skep labels other mounts itself".to_owned());
     }
     validate_mount(&mount)?;
     Ok(mount)
@@ -56,6 +58,11 @@ fn set_mount_option(mount: &mut MountSpec, key: &str, value: &str, field: &str) 
         "bind-propagation" if PROPAGATIONS.contains(&value.to_ascii_lowercase().as_str()) => {
             mount.propagation = value.to_ascii_lowercase();
         }
+        "relabel" => match value {
+            "shared" => "z".clone_into(&mut mount.relabel),
+            "private" => "Z".clone_into(&mut mount.relabel),
+            _ => return Err(format!("{} (must be \"shared\" or \"private\")", invalid())),
+        },
         "bind-create-src" => mount.create_source = flag()?,
         "bind-recursive" if matches!(value, "enabled" | "disabled" | "writable" | "readonly") => {
             mount.not_recursive = value == "disabled";

@@ -192,7 +192,7 @@ fn copy_executable_to_tmpfs() -> Result<OwnedFd> {
     /// The one directory that is certain to exist. No other process is in this mount namespace yet.
     const MOUNT_POINT: &str = "/proc";
     let mut running = File::open("/proc/self/exe").map_err(syscall_error("open (/proc/self/exe)"))?;
-    let has_selinux = selinux::is_enabled();
+    let has_selinux = selinux::is_in_runtime_domain();
     let mount_tmpfs = |flags: MsFlags| {
         mount(Some("tmpfs"), MOUNT_POINT, Some("tmpfs"), flags, Some("mode=700"))
             .map_err(|error| syscall_error("mount (tmpfs for the skep executable)")(error.into()))

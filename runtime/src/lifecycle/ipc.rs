@@ -24,7 +24,7 @@ impl Runtime {
             "shareable" => {
                 let path = self.container_paths(&record.id).shared_memory();
                 files::make_directory(&path)?;
-                // The containers that join have other SELinux categories.
+                // The containers that join may have other SELinux categories.
                 let label = selinux::shared_label().map(|label| format!(",context=\"{label}\"")).unwrap_or_default();
                 mount_device("shm", "tmpfs", &format!("nosuid,nodev,noexec,mode=1777,size={size}{label}"), &path)?;
                 Shm::Path(path)

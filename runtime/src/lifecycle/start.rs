@@ -25,6 +25,7 @@ use crate::files::{self, Durability, FileLock};
 use crate::kernel::helper::Helper;
 use crate::kernel::process::ProcessId;
 use crate::kernel::secret_files::ContentsMemfd;
+use crate::kernel::selinux::{self, Labels};
 use crate::kernel::{
     self, AppArmor, CgroupPath, Contents, FileBind, KernelConfig, Layers, Mount, Namespace, Namespaces, Rootfs,
     Seccomp, descriptors, process,
@@ -122,7 +123,15 @@ impl Runtime {
         tracing::info!(container.id = %id, "starting");
         let started = self.prepare_start(&record).and_then(|dns| {
             let files = ContentsMemfd::new(contents).map_err(Error::syscall_error("memfd_create"))?;
-            self.spawn_shim(&record, &lock, attach, dns, files, order)
+            let denials = self.selinux_denials(&record);
+            match self.spawn_shim(&record, &lock, attach, dns, files, order) {
+                Ok((stream, warnings)) => Ok((stream, [warnings, denials].concat())),
+                // The program or its working directory may be on such a mount.
+                Err(Error::Start { name, message, exit_code }) => {
+                    Err(Error::Start { name, message: [vec![message], denials].concat().join("; "), exit_code })
+                }
+                Err(error) => Err(error),
+            }
         });
         match started {
             Ok((stream, mut warnings)) => {
@@ -192,7 +201,8 @@ impl Runtime {
             files::make_directory(directory)?;
         }
         ensure_bind_sources(self.roots(), &record.mounts)?;
-        self.start_api_socket_if_mounted(record)?;
+        let labels = self.selinux_labels(record)?;
+        self.start_api_socket_if_mounted(record, labels.as_ref())?;
         self.mount_volumes(record)?;
         let linked = self.linked_containers(record)?;
         self.check_shared_id_ranges_match(record)?;
@@ -200,7 +210,7 @@ impl Runtime {
         joined.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
         let shared = joined.shared.as_ref().and_then(|shared| shared.hostname.clone());
         let hostname = shared.unwrap_or_else(|| self.container_hostname(record));
-        let labels = self.label_files(record)?;
+        labels.iter().try_for_each(|labels| self.label_files(record, labels))?;
         self.write_etc_network_files(record, &joined, &linked, &hostname)?;
         let mut launch = self.build_launch_config(record, &joined, cgroup, &hostname)?;
         if let Some(labels) = labels {
@@ -448,17 +458,20 @@ impl Runtime {
         resolve::to_kernel_mounts(&points, |name| self.volumes().data(name), |id| self.image_layers_by_id(id))
     }
 
-    fn start_api_socket_if_mounted(&self, record: &ContainerRecord) -> Result<()> {
+    fn start_api_socket_if_mounted(&self, record: &ContainerRecord, labels: Option<&Labels>) -> Result<()> {
         let mut sources = record.mounts.iter().filter_map(|point| match &point.kind {
             MountType::Bind { source, .. } => Some((source, point.read_only)),
             _ => None,
         });
-        match sources
-            .find(|(source, read_only)| self.roots().resolve_bind_source(source, *read_only) == Source::ApiSocket)
-        {
-            Some((source, _)) => activator::start_socket_activator(self.roots(), &record.id, source),
-            None => Ok(()),
-        }
+        let found = sources
+            .find(|(source, read_only)| self.roots().resolve_bind_source(source, *read_only) == Source::ApiSocket);
+        let Some((source, _)) = found else { return Ok(()) };
+        let start = || activator::start_socket_activator(self.roots(), &record.id, source);
+        let Some(labels) = labels.filter(|labels| selinux::can_listen_as(&labels.process)) else { return start() };
+        // A container may connect to a socket that has its label, but not to one of the runtime.
+        let socket = self.container_paths(&record.id).api_socket();
+        selinux::with_socket_label(&labels.process, start).map_err(Error::file_error("label", &socket))??;
+        selinux::set_file_label(&socket, &labels.files).map_err(Error::file_error("label", &socket))
     }
 
     /// The layers of an image by its id.

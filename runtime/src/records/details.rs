@@ -57,7 +57,7 @@ impl Runtime {
             false => None,
         };
         let cgroup_parent = self.container_cgroup_path(&record).parent;
-        let labels = self.selinux_labels(&record)?.map(|labels| (labels.process, labels.files));
+        let labels = self.effective_selinux_labels(&record)?;
         Ok(ContainerDetails { labels, files: self.files(&record.id), record, state, sandbox, cgroup_parent })
     }
 

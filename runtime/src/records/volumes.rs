@@ -336,7 +336,9 @@ impl Volumes {
         fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
         set_mode(directory, 0o701)?;
         set_mode(&data, 0o755)?;
-        if let Some(label) = selinux::shared_label() {
+        // Adopted files are labelled when a container mounts them, unless the directory looks finished.
+        let is_empty = |_: &String| fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none());
+        if let Some(label) = selinux::shared_label().filter(is_empty) {
             selinux::set_file_label(&data, &label).map_err(Error::file_error("label", &data))?;
         }
         Ok(())

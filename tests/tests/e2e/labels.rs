@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use rustix::fs::{XattrFlags, lsetxattr};
-use skep_tests::{Lab, skep};
+use skep_tests::{Lab, skep, swarm};
 
 fn set_type(path: &Path, name: &str) {
     lsetxattr(path, "security.selinux", format!("system_u:object_r:{name}:s0").as_bytes(), XattrFlags::empty())
@@ -62,15 +62,39 @@ fn containers_reach_the_files_that_are_labelled_for_them() {
     one.skep(&["run", "--rm", "-v", "kept:/kept", "busybox", "cat", "/kept/x"]).ok();
 }
 
+#[test]
+fn a_service_keeps_the_relabel_option_as_long_as_the_mount() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let skep = |line: &str| node.skep(&line.split(' ').collect::<Vec<_>>());
+    let labels =
+        || node.skep(&["service", "inspect", "-f", "{{json .Spec.TaskTemplate.ContainerSpec.Labels}}", "app"]).ok();
+    skep("service create -d --name app --replicas 0 --mount type=bind,src=/srv/a/,dst=/a,relabel=shared busybox").ok();
+    skep("service update -d --mount-add type=bind,src=/srv/b,dst=/b,relabel=private app").ok();
+    assert_eq!(labels(), r#"{"skep.relabel/srv/a":"z","skep.relabel/srv/b":"Z"}"#);
+    for (line, message) in [
+        ("service update -d --container-label-add skep.relabel/srv/a=yes app", "use z (shared) or Z"),
+        ("service update -d --mount-add src=data,dst=/c,relabel=shared app", "only for type=bind"),
+        ("create --mount type=bind,src=/srv/a,dst=/a,ro,relabel=private busybox", "use -v /srv/a:/a:ro,Z"),
+    ] {
+        let refused = skep(line);
+        assert!(refused.code != 0 && refused.stderr.contains(message), "{refused}");
+    }
+    skep("service update -d --mount-rm /b --mount-add type=bind,src=/srv/a,dst=/a app").ok();
+    assert!(!labels().contains("relabel"));
+}
+
 /// Only in the virtual machine `labels`.
 mod in_vm {
+    use std::path::PathBuf;
     use std::process::Command;
     use std::time::Duration;
 
     use serde_json::json;
     use skep_tests::api::{Api, finish};
     use skep_tests::http::Connection;
-    use skep_tests::{program, swarm, wait_until};
+    use skep_tests::{Node, program, wait_until};
 
     use super::*;
     use crate::oci::Bench;
@@ -89,8 +113,7 @@ mod in_vm {
 
     #[test]
     fn a_container_started_from_a_login_shell_can_reopen_its_streams() {
-        assert!(label_binary());
-        let lab = Lab::new(1).unwrap();
+        let lab = confined_lab();
         let node = lab.node(1);
         let check = format!("set -e; {REOPEN}");
         node.skep(&["run", "-d", "--name", "web", "--health-cmd", &check, "--health-interval", "1s", "nginx"]).ok();
@@ -133,8 +156,7 @@ mod in_vm {
 
     #[test]
     fn a_container_can_use_everything_that_skep_mounts() {
-        assert!(label_binary());
-        let lab = Lab::new(1).unwrap();
+        let lab = confined_lab();
         let node = lab.node(1);
         let run = |flags: &[&str], script: &str| {
             node.skep(&[&["run", "--rm"], flags, &["busybox", "sh", "-ec", script]].concat()).ok()
@@ -159,6 +181,158 @@ mod in_vm {
         swarm::wait_running(node, "web", 1);
         let script = "true >/proc/1/fd/1; cat /run/secrets/password";
         assert_eq!(node.skep(&["exec", &swarm::container_of(node, "web"), "sh", "-ec", script]).ok(), "hunter2");
+    }
+
+    fn confined_lab() -> Lab {
+        assert!(label_binary());
+        Lab::new(1).unwrap()
+    }
+
+    fn run_script(node: &Node, flags: &[&str], script: &str) -> skep_tests::Finished {
+        node.skep(&[&["run", "--rm", "--network=none"], flags, &["busybox", "sh", "-ec", script]].concat())
+    }
+
+    /// A directory of this type, with the file `note`.
+    fn host_directory(lab: &Lab, name: &str, file_type: &str) -> PathBuf {
+        let path = lab.directory().join(name);
+        fs::create_dir(&path).unwrap();
+        set_type(&path, file_type);
+        fs::write(path.join("note"), "hello").unwrap();
+        path
+    }
+
+    #[test]
+    fn a_denied_bind_is_explained_by_run_compose_and_the_api() {
+        let lab = confined_lab();
+        let node = lab.node(1);
+        let data = host_directory(&lab, "data", "var_t");
+        let (bind, message) =
+            (format!("{}:/data", data.display()), format!("SELinux denies access to {}", data.display()));
+        let denied = run_script(node, &["-v", &bind], "cat /data/note");
+        assert!(denied.code == 1 && denied.stderr.contains(&message) && denied.stderr.contains("TARGET:z"), "{denied}");
+
+        let file = lab.directory().join("compose.yaml");
+        let service = json!({"image": "busybox", "network_mode": "none", "volumes": [bind]});
+        fs::write(&file, json!({"name": "app", "services": {"a": service}}).to_string()).unwrap();
+        let up = node.skep(&["compose", "-f", file.to_str().unwrap(), "up", "-d"]);
+        assert!(up.code == 0 && up.stderr.contains(&message), "{up}");
+
+        let api = Api::serve(node, "api").unwrap();
+        for option in ["", ":z"] {
+            let body = json!({"Image": "busybox", "HostConfig": {"Binds": [format!("{bind}{option}")]}}).to_string();
+            let response = Connection::open(&api.socket).unwrap().ask("POST", "/containers/create", &body).unwrap();
+            assert_eq!((response.status, response.text().contains(&message)), (201, option.is_empty()));
+        }
+        let relabelled = run_script(node, &["-v", &format!("{bind}:z")], "cat /data/note");
+        assert_eq!((relabelled.code, relabelled.stderr.as_str()), (0, ""));
+    }
+
+    #[test]
+    fn a_stack_relabels_its_binds_and_a_denied_task_says_why() {
+        let lab = confined_lab();
+        let node = lab.node(1);
+        swarm::init(node);
+        let service = |name: &str, option: &str, replicas: u32| {
+            let bind = format!("{}:/data{option}", host_directory(&lab, name, "var_t").display());
+            json!({
+                "image": "busybox", "network_mode": "none", "volumes": [bind, "/usr:/system:ro,z"],
+                "command": ["sh", "-ec", "cat /data/note; sleep 1000"],
+                "deploy": {"replicas": replicas, "restart_policy": {"condition": "none"}},
+            })
+        };
+        let services =
+            json!({"shared": service("a", ":z", 1), "private": service("b", ":Z", 2), "denied": service("c", "", 1)});
+        let file = lab.directory().join("stack.yaml");
+        fs::write(&file, json!({"services": services}).to_string()).unwrap();
+        node.skep(&["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "app"]).ok();
+        let error = wait_until(TIMEOUT, "the task to fail", || {
+            let error = node.skep(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "app_denied"]).ok();
+            error.contains("exit").then(|| error.clone()).ok_or(error)
+        });
+        assert!(error.contains("SELinux denies access") && error.contains("relabel=shared"), "{error}");
+        swarm::wait_running(node, "app_shared", 1);
+        swarm::wait_running(node, "app_private", 2);
+        let containers = node.skep(&["ps", "-q"]).ok();
+        assert_eq!(containers.lines().count(), 3);
+        for id in containers.lines() {
+            node.skep(&["exec", id, "sh", "-ec", "echo x >>/data/note"]).ok();
+        }
+        let private = format!("{}/b:/data", lab.directory().display());
+        assert_eq!(run_script(node, &["-v", &private], "cat /data/note").code, 1);
+    }
+
+    #[test]
+    fn volumes_are_labelled_when_mounted_unless_a_host_service_has_the_files() {
+        let lab = confined_lab();
+        let node = lab.node(1);
+        node.skep(&["volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "memory"]).ok();
+        for (name, file_type) in [("bound", "var_t"), ("database", "mysqld_db_t")] {
+            let device = format!("device={}", host_directory(&lab, name, file_type).display());
+            node.skep(&["volume", "create", "-o", "type=none", "-o", "o=bind", "-o", &device, name]).ok();
+        }
+        node.skep(&["volume", "create", "older"]).ok();
+        fs::rename(host_directory(&lab, "older", "var_t"), node.root.join("volumes/older/_data")).unwrap();
+        let flags = ["-v", "memory:/a", "-v", "bound:/b", "-v", "older:/c"];
+        run_script(node, &flags, "for d in a b c; do echo x >>/$d/note; mkdir /$d/new; done").ok();
+        let denied = run_script(node, &["-v", "database:/d"], "cat /d/note");
+        assert!(
+            denied.code == 1
+                && denied.stderr.contains("volume database, which is labelled system_u:object_r:mysqld_db_t"),
+            "{denied}"
+        );
+    }
+
+    #[test]
+    fn a_shared_namespace_brings_the_label_of_its_owner() {
+        let lab = confined_lab();
+        let node = lab.node(1);
+        let label = |flags: &[&str]| run_script(node, flags, "cat /proc/self/attr/current").ok();
+        run_script(node, &["-d", "--name=app", "--ipc=shareable"], "sleep 1000").ok();
+        run_script(node, &["--pid=container:app"], "grep sleep /proc/1/cmdline; kill -CONT 1").ok();
+        assert_eq!(label(&["--ipc=container:app"]), node.skep(&["exec", "app", "cat", "/proc/self/attr/current"]).ok());
+        run_script(node, &["-d", "--name=unconfined", "--security-opt=label=disable"], "sleep 1000").ok();
+        for flag in ["--pid=host", "--ipc=host", "--pid=container:unconfined"] {
+            assert!(!label(&[flag]).contains(":container_t:"), "{flag}");
+        }
+        assert!(label(&["--pid=host", "--security-opt=label=level:s0:c1,c2"]).contains(":container_t:s0:c1,c2"));
+    }
+
+    #[test]
+    fn a_confined_container_can_use_the_api_socket_that_it_mounts() {
+        let lab = confined_lab();
+        let node = lab.node(1);
+        let script = "echo 'user root; pid /pid; error_log stderr; events {} http { access_log off; \
+                      server { listen 80; location / { proxy_pass http://unix:/api.sock; } } }' >/proxy.conf; nginx -c /proxy.conf; \
+                      grep -q :container_t: /proc/self/attr/current; wget -qO- http://127.0.0.1/_ping";
+        for option in ["ro", "z"] {
+            let bind = format!("{}/docker.sock:/api.sock:{option}", node.run_root.display());
+            let ping = node.skep(&["run", "--rm", "--network=none", "-v", &bind, "nginx", "sh", "-ec", script]);
+            assert!(ping.stdout == "OK" && !ping.stderr.contains("SELinux"), "{ping}");
+        }
+    }
+
+    #[test]
+    fn the_switch_reaches_existing_containers_and_a_running_api() {
+        const SETTINGS: &str = "/etc/docker/daemon.json";
+        let lab = confined_lab();
+        let node = lab.node(1);
+        let api = Api::serve(node, "api").unwrap();
+        node.skep(&["run", "-d", "--network=none", "--name=app", "busybox", "sleep", "1000"]).ok();
+        fs::create_dir_all("/etc/docker").unwrap();
+        let mut was_confined = true;
+        for (value, confined, warning) in [("false", false, "is false in"), ("\"false\"", true, "without quotes")] {
+            fs::write(SETTINGS, format!("{{\"selinux-enabled\": {value}}}")).unwrap();
+            let info = node.skep(&["info", "-f", "{{.SecurityOptions}} {{.Warnings}}"]).stdout;
+            let label = node.skep(&["inspect", "-f", "{{.ProcessLabel}}", "app"]);
+            let response = Connection::open(&api.socket).unwrap().ask("POST", "/containers/app/restart?t=0", "");
+            fs::remove_file(SETTINGS).unwrap();
+            assert_eq!(response.unwrap().status, 204);
+            assert!(info.contains("name=selinux") == confined && info.contains(warning), "{info}");
+            assert_eq!(label.ok().contains(":container_t:"), was_confined);
+            let script = "echo x >>/file; cat /etc/hosts /proc/self/attr/current";
+            assert_eq!(node.skep(&["exec", "app", "sh", "-ec", script]).ok().contains(":container_t:"), confined);
+            was_confined = confined;
+        }
     }
 
     #[test]

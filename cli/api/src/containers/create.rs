@@ -51,6 +51,9 @@ pub(super) async fn create_container(
         _ => error.into(),
     })?;
     created.warnings.extend(warnings);
+    // The response to a start has no body. The creation has succeeded even if the container is already gone.
+    let (engine, id) = (node.engine.clone(), created.id.clone());
+    created.warnings.extend(run_blocking(move || engine.expected_selinux_denials(&id)).await.unwrap_or_default());
     Ok((StatusCode::CREATED, Json(created)))
 }
 

@@ -52,7 +52,7 @@ const VERSION: &str = "com.docker.compose.version";
 /// A progress event for a project's object, in Compose's wording.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgressEvent {
-    /// `Network`, `Volume` or `Container`.
+    /// `Network`, `Volume` or `Container`; or `Warning`, whose text is in `name` and which has no state.
     pub kind: &'static str,
     /// Its name.
     pub name: String,

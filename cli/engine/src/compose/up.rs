@@ -418,7 +418,9 @@ impl Engine {
         news: Tell<'_>,
     ) -> Result<()> {
         let (engine, started) = (self.clone(), name.to_owned());
-        run_blocking(move || engine.start_container(&started)).await?;
+        for warning in run_blocking(move || engine.start_container(&started)).await? {
+            report_progress(news, "Warning", &format!("{name}: {warning}"), "");
+        }
         report_progress(news, "Container", name, "Started");
         let done = self.run_container_hooks(name, "post_start", hooks).await;
         if done.is_err() {

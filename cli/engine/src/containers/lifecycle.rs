@@ -18,6 +18,18 @@ impl Engine {
         Ok(self.runtime()?.start(name_or_id)?)
     }
 
+    /// The warnings about SELinux that starting this container will return, for clients that cannot receive them then.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`].
+    pub fn expected_selinux_denials(&self, name_or_id: &str) -> Result<Vec<String>> {
+        if !skep_runtime::kernel::selinux::is_enabled() {
+            return Ok(Vec::new());
+        }
+        let runtime = self.runtime()?;
+        Ok(runtime.expected_selinux_denials(&runtime.record(name_or_id)?.0))
+    }
+
     /// Stops a container gracefully, and kills it if it does not exit.
     ///
     /// # Errors

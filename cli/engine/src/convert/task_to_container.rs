@@ -223,6 +223,10 @@ fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
 fn build_mount_specs(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
     let one = |given: &Mount| {
         let mut spec = mount::from_proto_mount(given);
+        if spec.kind == mount::Kind::Bind {
+            spec.relabel =
+                mount::relabel::from_container_labels(&container.labels, &spec.source).map_err(ExecutorError::Fatal)?;
+        }
         spec.source = facts.expand(&spec.source)?;
         spec.target = facts.expand(&spec.target)?;
         for value in spec.volume_options.values_mut().chain(spec.volume_labels.values_mut()) {

@@ -279,7 +279,14 @@ impl Controller for TaskController {
             let hooks_left = hooks::is_post_start_pending(&machine.container_directory(&id), &task.spec.container);
             let ports =
                 if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&machine.runtime, &id) };
-            Ok(ContainerObservation { hooks_left, ..to_container_observation(&id, &state, has_health_check, ports) })
+            let mut observed = to_container_observation(&id, &state, has_health_check, ports);
+            let denial = || machine.runtime.selinux_denials(&record).into_iter().next();
+            if has_exited && state.exit_code != 0 && !state.stopped_by_user {
+                observed.error = observed.error.or_else(denial);
+            } else if observed.healthy == Some(false) {
+                observed.health_output.extend(denial().map(|denial| format!(" ({denial})")));
+            }
+            Ok(ContainerObservation { hooks_left, ..observed })
         });
         self.machine.looks.run_with_permit(look).await
     }

@@ -22,6 +22,7 @@ use crate::docker::create::DeviceMapping;
 use crate::docker::mount::Mount;
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
+use crate::mount::relabel;
 
 /// A pseudo-capability that clears the capabilities specified so far.
 const RESET: &str = "CAP_RESET";
@@ -261,6 +262,10 @@ impl Edit {
     }
 
     fn apply_to_container(&self, container: &mut ContainerSpec, editor: &mut Editor) -> Result<()> {
+        relabel::remove_labels(container, |old| {
+            let mut targets = self.mounts.removed.iter().chain(self.mounts.added.iter().map(|new| &new.target));
+            targets.any(|target| same_place(target, &old.target))
+        });
         editor.edit_map("container label", &mut container.labels, &self.container_labels);
         editor.remove_by_key("variable called", &mut container.env, &self.env.removed, |key, old| {
             env_var_name(old) == key

@@ -211,10 +211,6 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
             warnings.push(project.warning(&["services", key, "networks", network, field], words));
         }
     }
-    if service.volumes.iter().any(|volume| volume.bind.as_ref().is_some_and(|bind| bind.selinux.is_some())) {
-        let words = "z and Z are not in a swarm: label the files on the nodes";
-        warnings.push(project.warning(&["services", key, "volumes"], words));
-    }
     if service.image.is_some() && service.build.is_some() {
         let words = "a swarm builds nothing: the image has to be at its registry, or on this node";
         warnings.push(project.warning(&["services", key, "build"], words));
@@ -243,9 +239,11 @@ fn to_container_spec(
     let mounts = service.volumes.iter().map(|one| to_docker_mount(project, one, (NAMESPACE, project.name.as_str())));
     let mounts =
         mounts.chain(service.tmpfs.iter().filter_map(|text| parse_tmpfs(project, key, text, warnings))).collect();
+    let mut labels = with_labels(&service.labels, [(NAMESPACE, project.name.as_str())]);
+    labels.extend(service.volumes.iter().filter_map(to_relabel_label));
     Ok(ContainerSpec {
         image: Some(image_name(project, key, service)),
-        labels: Some(with_labels(&service.labels, [(NAMESPACE, project.name.as_str())])),
+        labels: Some(labels),
         command: service.entrypoint.clone(),
         args: service.command.clone(),
         hostname: service.hostname.clone(),
@@ -287,6 +285,11 @@ fn to_container_spec(
         pre_stop: Some(service.pre_stop.iter().map(to_docker_hook).collect()),
         ..ContainerSpec::default()
     })
+}
+
+fn to_relabel_label(mount: &model::Mount) -> Option<(String, String)> {
+    let option = mount.bind.as_ref().filter(|_| mount.r#type == "bind")?.selinux.clone()?;
+    Some((crate::mount::relabel::label_key(mount.source.as_ref()?), option))
 }
 
 fn to_docker_hook(hook: &model::Hook) -> Hook {

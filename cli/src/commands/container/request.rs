@@ -189,6 +189,13 @@ fn mounts_from_flags(flags: &ContainerFlags) -> Result<Mounts, String> {
         }
         tmpfs.set(&spec.target, spec.tmpfs_options.clone());
     }
+    if let Some(spec) = flags.mount.iter().find(|spec| !spec.relabel.is_empty()) {
+        let options = format!("{}{}", if spec.read_only { "ro," } else { "" }, spec.relabel);
+        return Err(format!(
+            "--mount takes relabel only in a service: use -v {}:{}:{options}",
+            spec.source, spec.target
+        ));
+    }
     let mut mounts: Vec<Mount> = flags.mount.iter().map(to_docker).collect();
     let (mut binds, mut volumes) = (Vec::new(), Named::default());
     for spec in &given {

@@ -3,6 +3,7 @@
 use anyhow::{Result, anyhow};
 use skep_engine::containers::mounts::to_docker;
 use skep_engine::docker::service::{PortConfig, ServiceSpec};
+use skep_engine::mount::relabel;
 use skep_engine::services::edit::{Change, Edit, Host};
 
 use super::spec;
@@ -21,6 +22,8 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
     let networks =
         args.network_add.iter().map(|network| spec::to_network_attachment(network).map_err(|error| anyhow!(error)));
     let addresses = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let mut container_labels = build_key_value_change(&args.container_label_rm, &args.container_label_add);
+    container_labels.added.extend(relabel::to_container_labels(&args.mount_add));
     Ok(Edit {
         set,
         labels: build_key_value_change(&args.label_rm, &args.label_add),
@@ -35,7 +38,7 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
             added: args.generic_resource_add.clone(),
         },
         networks: Change { removed: args.network_rm.clone(), added: networks.collect::<Result<_>>()? },
-        container_labels: build_key_value_change(&args.container_label_rm, &args.container_label_add),
+        container_labels,
         env: Change {
             removed: args.env_rm.clone(),
             added: env::merge_env_files_and_flags(&[], &args.env_add).map_err(|error| anyhow!(error))?,

@@ -11,6 +11,7 @@ use skep_engine::docker::service::{
     Schedule, ServiceSpec, TaskSpec, Ulimit, UpdateConfig,
 };
 use skep_engine::docker::{Empty, create};
+use skep_engine::mount::relabel;
 
 use crate::args::service::{Common, Create, RollbackFlags, UpdateFlags};
 use crate::commands::container::request::{parse_device_mapping, resolve_security_options};
@@ -25,9 +26,11 @@ fn into_anyhow<T>(result: Result<T, String>) -> Result<T> {
 pub(crate) fn service_spec_from_flags(args: &Create) -> Result<ServiceSpec> {
     let (image, words) = args.words.split_first().ok_or_else(|| anyhow!("no image given"))?;
     let common_flags = &args.common;
+    let mut labels = env::key_values_to_map(&args.container_label);
+    labels.extend(relabel::to_container_labels(&args.mount));
     let container = ContainerSpec {
         image: Some(image.clone()),
-        labels: Some(env::key_values_to_map(&args.container_label)),
+        labels: Some(labels),
         args: Some(words.to_vec()),
         env: Some(into_anyhow(env::merge_env_files_and_flags(&args.env_file, &args.env))?),
         groups: Some(args.group.clone()),

@@ -4,6 +4,8 @@
 //! The policy (package `container-selinux`) defines the types, for runtimes in the container runtime domain. If skep
 //! runs outside that domain, containers are labelled like any other process.
 
+mod access;
+
 use std::ffi::OsStr;
 use std::fs::{self, File, read_to_string};
 use std::io;
@@ -14,9 +16,13 @@ use std::path::Path;
 use nix::dir::Dir;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::{Mode, SFlag, fstat};
+use serde_json::Value;
+use skep_common::daemon_json::{self, PATH as SETTINGS};
 use skep_common::files::open_unless_mounted;
 use xattr::FileExt;
 
+use self::access::Decision;
+pub(crate) use self::access::FileAccess;
 use crate::kernel::walk::{descriptor_path, file_type_of};
 
 /// The domain in which the policy expects a container runtime: that of a program whose file is labelled
@@ -26,6 +32,11 @@ const DOMAIN: &str = "container_runtime_t";
 const CATEGORIES: u16 = 1024;
 /// The xattr that holds a file's label.
 const ATTRIBUTE: &str = "security.selinux";
+const SELINUXFS: &str = "/sys/fs/selinux";
+/// The label of this process.
+const CURRENT: &str = "/proc/self/attr/current";
+/// The key of `daemon.json` that turns labelling off. Every start reads it, so no process has to be restarted.
+const SWITCH: &str = "selinux-enabled";
 
 /// What a container's `--security-opt label=…` say.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,6 +44,17 @@ pub(crate) struct Options {
     pub(crate) disable: bool,
     /// `user`, `role`, `type`, `level` or `filetype`, and its value.
     pub(crate) parts: Vec<(String, String)>,
+}
+
+impl Options {
+    /// The options that give a container this process label, or no label if it is empty.
+    pub(crate) fn from_process_label(label: &str) -> Self {
+        let names = ["user", "role", "type", "level"].map(str::to_owned);
+        Self {
+            disable: label.is_empty(),
+            parts: names.into_iter().zip(label.splitn(4, ':').map(str::to_owned)).collect(),
+        }
+    }
 }
 
 /// The labels of a container.
@@ -50,8 +72,75 @@ pub(crate) struct Labels {
 
 /// Whether containers are labelled on this machine.
 pub fn is_enabled() -> bool {
-    let own = read_to_string("/proc/self/attr/current").unwrap_or_default();
-    own.split(':').nth(2) == Some(DOMAIN) && Path::new("/sys/fs/selinux/status").exists()
+    shared_label().is_some()
+}
+
+pub(crate) fn is_in_runtime_domain() -> bool {
+    type_of(&read_to_string(CURRENT).unwrap_or_default()) == DOMAIN && is_present()
+}
+
+fn is_present() -> bool {
+    Path::new(SELINUXFS).join("status").exists()
+}
+
+/// Containers stay confined if the file is unreadable, which `info` reports.
+fn read_switch() -> Option<Value> {
+    daemon_json::read().ok()?.remove(SWITCH)
+}
+
+fn is_switched_off() -> bool {
+    read_switch() == Some(Value::Bool(false))
+}
+
+/// The problem and its remedy, if this host has SELinux and skep does not use it as configured.
+pub fn configuration_problem() -> Option<(String, String)> {
+    match is_present().then(read_switch)? {
+        Some(Value::Bool(false)) => None,
+        None | Some(Value::Bool(true)) => (!is_enabled()).then(|| {
+            let remedy = format!(
+                "run `dnf install container-selinux policycoreutils-python-utils && skep system install` and restart \
+                 skep-agent, or set \"{SWITCH}\": false in {SETTINGS}"
+            );
+            ("this host has SELinux, but it does not confine containers".to_owned(), remedy)
+        }),
+        Some(other) => {
+            Some((format!("{SETTINGS}: {SWITCH} is {other}"), "write true or false, without quotes".to_owned()))
+        }
+    }
+}
+
+/// The warning for `info`: a [`configuration_problem`], or that labelling is switched off on a host with SELinux.
+pub fn host_warning() -> Option<String> {
+    if is_present() && is_switched_off() {
+        return Some(format!("SELinux does not confine containers, because {SWITCH} is false in {SETTINGS}"));
+    }
+    configuration_problem().map(|(problem, remedy)| format!("{problem} ({remedy})"))
+}
+
+/// The type in a label.
+pub(crate) fn type_of(label: &str) -> &str {
+    label.split(':').nth(2).unwrap_or_default()
+}
+
+/// The label of a file, following links.
+pub(crate) fn file_label(path: &Path) -> Option<String> {
+    let label = xattr::get(fs::canonicalize(path).ok()?, ATTRIBUTE).ok()??;
+    Some(String::from_utf8_lossy(&label).trim_end_matches('\0').to_owned())
+}
+
+/// Whether the policy lets this process serve a Unix socket that has a container's process label.
+pub(crate) fn can_listen_as(label: &str) -> bool {
+    let current = read_to_string(CURRENT).unwrap_or_default();
+    Decision::query(current.trim_end_matches(['\0', '\n']), label, "unix_stream_socket")
+        .is_some_and(|decision| decision.allows(&["create", "bind", "listen", "accept", "read", "write"]))
+}
+
+/// Runs `create`, whose new sockets get `label`. An exec resets that, so child processes are not affected.
+pub(crate) fn with_socket_label<T>(label: &str, create: impl FnOnce() -> T) -> io::Result<T> {
+    const SOCKET_LABEL: &str = "/proc/thread-self/attr/sockcreate";
+    fs::write(SOCKET_LABEL, label)?;
+    let created = create();
+    fs::write(SOCKET_LABEL, "\n").map(|()| created)
 }
 
 /// Drops the MCS categories of this single-threaded process. Returns whether that takes effect only at its next exec.
@@ -59,7 +148,6 @@ pub fn is_enabled() -> bool {
 /// A pipe has the context of its creator, and a container can open one again, as /dev/stdout, only if it has all of the pipe's
 /// categories. A login shell has every category.
 pub(crate) fn drop_categories() -> io::Result<bool> {
-    const CURRENT: &str = "/proc/self/attr/current";
     let Some(context) = context_without_categories(&read_to_string(CURRENT).unwrap_or_default()) else {
         return Ok(false);
     };
@@ -92,7 +180,7 @@ pub(crate) fn set_open_file_label(file: &File, label: &str) -> io::Result<()> {
 
 /// The labels of the container `id`; `None` where there are none, or it is to have none.
 pub(crate) fn container_labels(id: &str, options: &Options) -> Option<Labels> {
-    if options.disable || !is_enabled() {
+    if options.disable || !is_in_runtime_domain() || is_switched_off() {
         return None;
     }
     let configuration = read_to_string("/etc/selinux/config").unwrap_or_default();
@@ -142,12 +230,9 @@ fn mcs_categories_for_id(id: &str) -> String {
 /// Labels a file, or a directory with all that is below it except for mounts. Links are labelled, not followed.
 ///
 /// # Errors
-/// The kernel rejects the label, or this is a system directory: relabelling it would keep the host from booting.
+/// The kernel rejects the label.
 pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     let path = fs::canonicalize(path)?;
-    if is_system_path(&path) {
-        return Err(io::Error::other(format!("SELinux relabeling of {} is not allowed", path.display())));
-    }
     if path.is_dir() {
         let directory = open(&path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
         relabel_children(directory, label)?;
@@ -156,7 +241,7 @@ pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
     set_file_label(&path, label)
 }
 
-/// As [`relabel_recursively`], for an immutable directory, which needs labelling only once.
+/// As [`relabel_recursively`], for a directory that needs labelling only once.
 ///
 /// # Errors
 /// As [`relabel_recursively`].
@@ -175,31 +260,31 @@ fn has_label(path: &Path, label: &str) -> io::Result<bool> {
 }
 
 fn relabel_children(directory: OwnedFd, label: &str) -> io::Result<()> {
-    let own = directory.try_clone()?;
+    let parent = directory.try_clone()?;
     for entry in Dir::from_fd(directory)?.iter() {
         let entry = entry?;
         let name = entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
-        let Some(child) = open_unless_mounted(own.as_fd(), OsStr::from_bytes(name.to_bytes()))? else { continue };
-        // Never through a link: the directory is open, and what is in it may change.
-        set_file_label(&Path::new(&descriptor_path(&own)).join(OsStr::from_bytes(name.to_bytes())), label)?;
-        if file_type_of(&fstat(&child)?) == SFlag::S_IFDIR {
-            let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-            relabel_children(openat(&child, ".", flags, Mode::empty())?, label)?;
+        match relabel_entry(&parent, OsStr::from_bytes(name.to_bytes()), label) {
+            // A running container has deleted it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
         }
     }
     Ok(())
 }
 
-fn is_system_path(path: &Path) -> bool {
-    const SYSTEM: [&str; 22] = [
-        "/", "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib64", "/media", "/mnt", "/opt", "/proc", "/root",
-        "/run", "/sbin", "/srv", "/sys", "/tmp", "/usr", "/var", "/var/lib", "/var/log",
-    ];
-    SYSTEM.iter().any(|own| path == Path::new(own))
-        || ["/usr", "/proc", "/sys", "/boot"].iter().any(|own| path.starts_with(own))
+fn relabel_entry(parent: &OwnedFd, name: &OsStr, label: &str) -> io::Result<()> {
+    let Some(child) = open_unless_mounted(parent.as_fd(), name)? else { return Ok(()) };
+    // Never through a link: the directory is open, and what is in it may change.
+    set_file_label(&Path::new(&descriptor_path(parent)).join(name), label)?;
+    if file_type_of(&fstat(&child)?) == SFlag::S_IFDIR {
+        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        relabel_children(openat(&child, ".", flags, Mode::empty())?, label)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -273,13 +358,5 @@ mod tests {
         for context in [lowered, mls, "u:r:unconfined_t:s0-s0:c0.c1023", "unconfined\n", ""] {
             assert_eq!(context_without_categories(context), None, "{context}");
         }
-    }
-
-    #[test]
-    fn the_system_keeps_its_labels() {
-        for path in ["/", "/usr", "/usr/share/x", "/etc", "/home"] {
-            assert!(is_system_path(Path::new(path)), "{path}");
-        }
-        assert!(!is_system_path(Path::new("/srv/www")) && !is_system_path(Path::new("/home/me/data")));
     }
 }

@@ -139,7 +139,7 @@ fn all() -> Vec<Machine> {
     let labels = Machine::new("labels")
         .shell(&slow)
         .shell("mount -t selinuxfs selinuxfs /sys/fs/selinux\ndd if=/etc/selinux/policy of=/sys/fs/selinux/load bs=1M")
-        .tests(&[E2E], &["labels::"])
+        .tests(&[E2E], &["labels::containers_reach", "labels::in_vm::"])
         .shell("[ $result = 0 ] || dmesg | grep denied | tail -n 20");
     let reboots = Machine::new("reboots")
         .shell("if [ -e /var/lib/skep ]; then export SKEP_TEST_BOOT=second; else export SKEP_TEST_BOOT=first; fi")

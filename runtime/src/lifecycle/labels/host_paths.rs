@@ -1,0 +1,60 @@
+//! Decides which of the host's files may be relabelled for a container.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
+
+use crate::kernel::selinux;
+use crate::records::roots::Roots;
+
+/// With another label on one of these, the host might not boot or accept logins.
+const SYSTEM_PATHS: &str = "/ /bin /dev /etc /etc/group /etc/passwd /etc/pki /etc/shadow /etc/ssh /home /lib /lib64 /media /mnt \
+                            /opt /root /run /sbin /srv /tmp /usr /var /var/lib /var/log";
+/// The same, including everything below them.
+const SYSTEM_TREES: [&str; 4] = ["/boot", "/proc", "/sys", "/usr"];
+/// The types of directories that the policy has not assigned to a service of the host.
+const GENERIC_TYPES: &str = "admin_home_t container_file_t container_runtime_tmpfs_t container_var_lib_t default_t mnt_t tmp_t \
+                             tmpfs_t unlabeled_t user_home_t user_tmp_t usr_t var_lib_t var_t";
+
+/// Whether `path` belongs to the system or contains skep's state, under any name.
+pub(super) fn is_protected(roots: &Roots, path: &Path) -> bool {
+    let identity = |path: &Path| fs::metadata(path).ok().map(|status| (status.dev(), status.ino()));
+    let resolve = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let (path, root, run_root) = (resolve(path), resolve(&roots.root), resolve(&roots.run_root));
+    let mut protected = SYSTEM_PATHS.split(' ').map(Path::new).chain(root.ancestors()).chain(run_root.ancestors());
+    SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
+        || identity(&path).is_some_and(|file| protected.any(|other| identity(other) == Some(file)))
+}
+
+/// Whether a new label on `path` takes it from neither the system, a confined service, nor other NFS clients.
+pub(super) fn is_safe_to_relabel(roots: &Roots, path: &Path) -> bool {
+    let is_generic = |label: String| GENERIC_TYPES.split(' ').any(|name| name == selinux::type_of(&label));
+    (path.is_dir() || path.is_file())
+        && selinux::file_label(path).is_some_and(is_generic)
+        && statfs(path).is_ok_and(|status| status.filesystem_type() != NFS_SUPER_MAGIC)
+        && !is_protected(roots, path)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_system_its_services_and_the_data_root_keep_their_labels() {
+        let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+        let [root, data, link] = ["root", "data", "link"].map(|name| directory.path().join(name));
+        fs::create_dir(&data).unwrap();
+        std::os::unix::fs::symlink("/etc", &link).unwrap();
+        let roots = Roots { root, ..Roots::default() };
+        for path in ["/", "/usr/share/x", "/etc/passwd"].map(Path::new).into_iter().chain([&*link, directory.path()]) {
+            assert!(is_protected(&roots, path), "{}", path.display());
+        }
+        for (name, expected) in [("var_t", true), ("mysqld_db_t", false), ("user_home_dir_t", false)] {
+            selinux::set_file_label(&data, &format!("system_u:object_r:{name}:s0")).unwrap();
+            assert_eq!(is_safe_to_relabel(&roots, &data), expected, "{name}");
+        }
+    }
+}
