@@ -27,7 +27,7 @@ use crate::install::{
 pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     let prefix = args.prefix.as_deref().map(Path::new);
     if let Some(destdir) = &args.destdir {
-        Layout::in_destdir(destdir, prefix).write_files(args.docker)?;
+        Layout::in_destdir(&std::path::absolute(destdir)?, prefix).write_files(args.docker)?;
         return Ok(0);
     }
     require_root()?;

@@ -18,9 +18,9 @@ fn roots_commands_read_the_settings_file_unless_overridden() {
     configure("\u{feff}SKEP_ROOT=\"/var/lib/my data\"\r\nSKEP_LOG=trace\r\n");
     assert_eq!(skep("", "volume create kept").stderr, "");
     assert!(host.path("/var/lib/my data/volumes/kept").exists() && !host.path("/var/lib/skep").exists());
-    skep("SKEP_ROOT=/var/lib/variable", "--run-root /run/a volume create a").ok();
-    skep("SKEP_ROOT=/var/lib/variable", "--run-root /run/b --root /var/lib/flag volume create b").ok();
-    host.sh("ls /var/lib/variable/volumes/a /var/lib/flag/volumes/b").ok();
+    skep("SKEP_ROOT=/var/lib/variable", "--run-root /run/a volume create data").ok();
+    skep("SKEP_ROOT=/var/lib/variable", "--run-root /run/b --root /var/lib/flag volume create data").ok();
+    host.sh("ls /var/lib/variable/volumes/data /var/lib/flag/volumes/data").ok();
 
     configure("SKEP_ROOT=$HOME/skep\n");
     skep("", "ps").fails_saying(1, &["SKEP_ROOT in /etc/skep/skep.env must be an absolute path"]);

@@ -19,11 +19,11 @@ const INSTALL_SH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/
 #[test]
 fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
     let directory = tempfile::tempdir().unwrap();
-    let (destdir, local) = (directory.path().to_str().unwrap(), directory.path().join("usr/local"));
+    let local = directory.path().join("stage/usr/local");
     let stage = |flags: &[&str]| {
-        run(Command::new(skep::binary().unwrap()).args(["system", "install", "--destdir", destdir]).args(flags))
-            .unwrap()
-            .ok()
+        let mut command = Command::new(skep::binary().unwrap());
+        command.args(["system", "install", "--destdir", "stage"]).args(flags).current_dir(directory.path());
+        run(&mut command).unwrap().ok()
     };
     stage(&["--docker"]);
     let manifest = local.join("share/skep/installed-files");
@@ -32,7 +32,7 @@ fn a_staged_tree_is_complete_and_loses_the_files_of_an_earlier_version() {
     fs::write(local.join("bin/obsolete"), "").unwrap();
     stage(&[]);
     assert_eq!(fs::read_to_string(&manifest).unwrap(), listed);
-    assert!(!local.join("bin/obsolete").exists() && !directory.path().join("etc").exists());
+    assert!(!local.join("bin/obsolete").exists() && !directory.path().join("stage/etc").exists());
     for file in [
         "bin/docker",
         "share/man/man1/skep-run.1",

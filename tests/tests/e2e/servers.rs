@@ -11,7 +11,7 @@ mod extended {
 
     /// Uncompressed packages of the binary under test, with the real control files and scripts.
     const BUILD_PACKAGES: &str = r#"mkdir -p /srv/trees/skep-docker; cd /srv/trees
-        /srv/skep system install --destdir skep --prefix /usr --docker
+        /srv/skep system install --destdir /srv/trees/skep --prefix /usr --docker
         (cd skep; find usr -name '*docker*' -not -path '*/man/*' -exec cp -a --parents -t ../skep-docker {} \; -delete)
         mv skep/usr/share/skep/installed-files skep/usr/share/skep/packaged
         for name in skep skep-docker; do
