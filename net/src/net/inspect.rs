@@ -99,12 +99,13 @@ impl Net {
 
     fn diagnose_current_netns(&self) -> Result<Vec<Finding>> {
         let failed = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
-        let mut findings = Vec::new();
+        let state = self.load_state()?;
+        let mut findings = outside_async_runtime(|| super::taken_subnets::diagnose(&state))?;
         let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(failed)?;
         match foreign::list_table_names(&socket) {
             Ok(tables) => {
                 for chain in foreign_chains::find_blocking_chains(&socket).map_err(failed)? {
-                    if !admits_bridges(&socket, &chain, &self.load_state()?).map_err(failed)? {
+                    if !admits_bridges(&socket, &chain, &state).map_err(failed)? {
                         findings.extend(describe_blocking_chain(&chain));
                     }
                 }
@@ -136,7 +137,7 @@ impl Net {
         }
         if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
             // Forwarding is enabled with the first container and disabled with the last.
-            if self.load_state()?.bridge_networks_in_use().any(|network| network.subnet.is_some()) {
+            if state.bridge_networks_in_use().any(|network| network.subnet.is_some()) {
                 findings.push(Finding::new(
                     "net.ipv4.ip_forward is 0: containers reach nothing but each other",
                     "sysctl -w net.ipv4.ip_forward=1",
@@ -215,12 +216,15 @@ impl Net {
     }
 }
 
-/// Whether `chain` is iptables' FORWARD chain, and has skep's rules for every bridge in use.
+/// Whether `chain` has rules for the bridges: skep's in iptables' FORWARD chain, or the administrator's in another.
 fn admits_bridges(socket: &NetlinkSocket, chain: &BlockingChain, state: &State) -> std::io::Result<bool> {
+    if !foreign::is_forward_chain(chain) {
+        return foreign::names_skep_bridge(socket, chain);
+    }
     let family = if chain.family == "ip6" { Family::Ipv6 } else { Family::Ipv4 };
     let networks = state.bridge_networks_in_use().filter(|network| family == Family::Ipv4 || network.ipv6.is_some());
     let bridges: Vec<String> = networks.map(plan::bridge_name).collect();
-    Ok(foreign::is_forward_chain(chain) && foreign::has_accept_rules(socket, family, &bridges)?)
+    foreign::has_accept_rules(socket, family, &bridges)
 }
 
 fn describe_blocking_chain(barrier: &BlockingChain) -> Option<Finding> {

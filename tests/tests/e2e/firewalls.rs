@@ -1,5 +1,7 @@
 //! What other programs' rules do to containers and to managers.
 
+mod extended;
+
 use std::time::Duration;
 
 use skep_tests::images::tutorial::welcome;

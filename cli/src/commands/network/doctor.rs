@@ -10,6 +10,7 @@ use crate::args::network::Doctor;
 use crate::args::system::Check;
 use crate::context::{self, Node};
 use crate::format::output::{self, List};
+use crate::install::data_root;
 
 /// `network doctor`: exits with 1 if a problem was found and not repaired.
 pub(crate) fn diagnose_networks(node: &Node, args: &Doctor) -> Result<i32> {
@@ -35,6 +36,7 @@ fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
 pub(crate) fn check_host(node: &Node, args: &Check) -> Result<i32> {
     let mut examined = node.engine().examine_machine()?;
     examined.findings.extend(selinux::configuration_problem().map(|(problem, remedy)| Finding::new(problem, remedy)));
+    examined.findings.extend(data_root::diagnose()?);
     print_findings(&[examined], args.format.as_deref())
 }
 

@@ -82,6 +82,17 @@ pub(crate) fn has_accept_rules(socket: &NetlinkSocket, family: Family, links: &[
     Ok(subjects.all(|subject| chain.ours.iter().any(|rule| rule.subject == subject)))
 }
 
+/// Whether a rule of this chain names one of skep's bridges, which shows that its administrator has accounted for them.
+pub(crate) fn names_skep_bridge(socket: &NetlinkSocket, chain: &BlockingChain) -> io::Result<bool> {
+    let rules = socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETRULE))?;
+    Ok(rules.iter().any(|rule| {
+        let text = |kind| Attributes::after_header(rule, HEADER).get(kind).map(|it| it.string_attribute());
+        text(NFTA_RULE_TABLE).as_ref() == Some(&chain.table)
+            && text(NFTA_RULE_CHAIN).as_ref() == Some(&chain.chain)
+            && rule.windows(4).any(|octets| octets == b"skep")
+    }))
+}
+
 /// Reconciles the tagged rules so that they accept the traffic of exactly these links.
 pub(crate) fn sync_accept_rules(socket: &NetlinkSocket, family: Family, links: &[String]) -> io::Result<()> {
     let chain = read_forward_chain(socket, family)?;

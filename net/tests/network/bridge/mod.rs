@@ -579,6 +579,7 @@ fn chains_that_keep_back_what_is_forwarded_are_told_of() {
             &["add rule inet strict guard iifname skep0 accept; add rule inet strict guard oifname skep0 accept"],
         );
         assert_eq!(ask_in(&outside.path, Ipv4Addr::new(192, 0, 2, 1), 8080).unwrap(), "web 192.0.2.9");
+        assert_eq!(problems(), Vec::<String>::new(), "the remedy ends the finding");
         run("nft", &["delete table inet strict"]);
         chain("inet polite", "accept");
         run("nft", &["add rule inet polite guard tcp dport 22 reject"]);
