@@ -12,7 +12,10 @@ pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
         let chain = format!("{} {} {}", found.family, found.table, found.chain);
         let remedy = match (found.table.as_str(), found.chain.as_str()) {
             (super::firewalld::TABLE, _) => {
-                format!("run `firewall-cmd --add-port={port}/tcp`, and again with `--permanent`")
+                format!(
+                    "run `firewall-cmd --add-port={port}/tcp --zone=ZONE` with the zone of the clients' interface (usually \
+                     public), and again with `--permanent`"
+                )
             }
             ("filter", "INPUT") => {
                 format!(

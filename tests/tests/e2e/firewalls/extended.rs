@@ -84,6 +84,7 @@ fn ports_are_open_only_for_the_nodes_and_only_during_the_membership() {
     assert_eq!(rules(&servers), before);
     first.sh("/srv/skep system install").ok();
     wait_for_rules(&servers, |rules| rules[0].contains("4790"));
+    swarm::join(&first.node, &second.node, "manager").ok();
 }
 
 #[test]
