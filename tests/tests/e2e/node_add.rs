@@ -88,8 +88,7 @@ fn hosts_are_installed_and_joined_over_ssh() {
     write_release(&release, "x86_64", &fs::read("/bin/true").unwrap()).unwrap();
     add("root", &hosts[0], &signed).fails_saying(1, &["SHA256SUMS.asc"]);
     // In place of fapolicyd, this `chmod` makes the staged binary fail with the shell's message for EPERM.
-    let deny = "#!/bin/sh\necho 'echo Operation not permitted >&2; exit 126' >\"$2\"; exec /bin/chmod \"$@\"\n";
-    fs::create_dir(hosts[0].path("/usr/local/bin")).unwrap();
+    let deny = "echo 'echo Operation not permitted >&2; exit 126' >\"$2\"; exec /bin/chmod \"$@\"\n";
     program::script(&hosts[0].path("/usr/local/bin/chmod"), deny).unwrap();
     add("root", &hosts[0], &signed[..2]).fails_saying(1, &["not verified", "fapolicyd", "was not added"]);
     hosts[0].sh("rm -r /usr/local/bin; mount -o remount,size=1m /usr/local").ok();

@@ -86,8 +86,8 @@ impl Engine {
     }
 
     async fn observe_connectivity(&self, client: &Client, timeout: Duration) -> Result<Observation> {
-        // A TLS handshake takes several round trips.
-        let timeout_ms = u32::try_from(timeout.as_millis() * 2 + 200).unwrap_or(u32::MAX);
+        // A TLS handshake takes several round trips, and the peer logs one that is cut short.
+        let timeout_ms = u32::try_from(timeout.as_millis() + 1500).unwrap_or(u32::MAX);
         let probe = client.probe_connectivity(ProbeCallerRequest { timeout_ms, marker: 0 }).await;
         let info = client.info(InfoRequest {}).await?;
         let probe = probe.map_err(|error| match info.error.is_empty() {
