@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
 use crate::files::{self, FileLock};
-use crate::launch::Launch;
 use crate::records::roots::{ContainerPaths, Roots};
 
 /// A symbolic link in the run directory to the real path of its data root.
@@ -63,7 +62,9 @@ impl Roots {
             return None;
         }
         self.started_containers().find_map(|paths| {
-            let upper = Launch::load(&paths).ok()?.container.rootfs.upper;
+            let load = |path: PathBuf| files::load_json::<serde_json::Value>(&path).ok().flatten();
+            let launch = load(paths.launch_file()).or_else(|| load(paths.legacy_launch_file()))?;
+            let upper = Path::new(launch.get("container").or(launch.get("sandbox"))?["rootfs"]["upper"].as_str()?);
             upper.ancestors().nth(3).filter(|_| upper.exists()).map(Path::to_owned)
         })
     }
