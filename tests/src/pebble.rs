@@ -24,6 +24,8 @@ pub struct Pebble {
     pub flags: String,
     /// The root of the certificates that it issues, in PEM.
     pub root_pem: String,
+    address: Ipv4Addr,
+    api_root: String,
     switch: Namespace,
     log: PathBuf,
     processes: Vec<Child>,
@@ -54,6 +56,8 @@ impl Pebble {
                 "--acme-directory https://{address}:14000/dir --acme-ca {api_root} --acme-email ops@example.com"
             ),
             root_pem: String::new(),
+            address,
+            api_root: api_root.clone(),
             switch: lab.switch.clone(),
             log: directory.join("log"),
             processes: Vec::new(),
@@ -91,6 +95,16 @@ impl Pebble {
     #[must_use]
     pub fn issued(&self) -> usize {
         self.read_log().matches("Issued certificate serial ").count()
+    }
+
+    /// Whether it has revoked the certificate with this serial number, which is hexadecimal.
+    ///
+    /// # Errors
+    /// When it has issued no such certificate.
+    pub fn is_revoked(&self, serial: &str) -> Result<bool> {
+        let url = format!("https://{}:15000/cert-status-by-serial/{}", self.address, serial.replace(':', ""));
+        let status: serde_json::Value = serde_json::from_str(&self.request(&["--cacert", &self.api_root, &url])?)?;
+        Ok(status["Status"] == "Revoked")
     }
 
     /// Whether it has tried an HTTP-01 challenge for `host`.

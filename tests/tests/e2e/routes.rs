@@ -8,3 +8,4 @@ mod fixture;
 mod process;
 mod protocols;
 mod stacks;
+mod stolen_node;
