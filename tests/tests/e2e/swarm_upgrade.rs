@@ -1,5 +1,8 @@
 //! `swarm upgrade`, on nodes that each have an installation of their own.
 
+mod rollback;
+mod signatures;
+
 use std::fs;
 use std::time::Duration;
 
@@ -46,6 +49,7 @@ fn a_swarm_is_upgraded_under_load_without_a_failed_request_or_a_restarted_task()
     let output = swarm::visited(&lab, 8080, || upgrade(&[]).ok());
     assert!(hosts.iter().all(runs_new_binary), "{output}");
     assert_eq!(processes(&lab, "web."), before);
+    hosts[0].sh(&format!("cmp /usr/local/bin/.skep.previous {}", skep_tests::skep::binary().unwrap().display())).ok();
     let snapshot = output.lines().find_map(|line| line.strip_prefix("Saved a snapshot of the swarm: ")).unwrap();
     asked.skep(&["swarm", "snapshot", "inspect", snapshot]).ok();
     assert_eq!(upgrade(&[]).ok().matches("up to date").count(), 4);

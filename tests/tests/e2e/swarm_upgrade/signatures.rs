@@ -1,0 +1,107 @@
+//! `swarm upgrade` and install.sh accept and refuse the same signatures.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use skep_tests::host::Host;
+use skep_tests::releases::write_release;
+use skep_tests::signing::Signer;
+use skep_tests::{Finished, Lab, skep};
+
+const INSTALL_SH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/packaging/install.sh");
+const BINARY: &[u8] = b"#!/bin/sh\nmkdir -p /etc/skep; touch /run/executed\n";
+
+struct Fixture {
+    host: Host,
+    release: PathBuf,
+    lab: Lab,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let lab = Lab::without_images(1).unwrap();
+        let release = lab.directory().join("release");
+        write_release(&release, "x86_64", BINARY).unwrap();
+        Self { host: Host::new(&lab, 1).unwrap(), release, lab }
+    }
+
+    fn signer(&self, name: &str) -> Signer {
+        Signer::new(self.lab.directory(), name).unwrap()
+    }
+
+    fn run_both(&self, key: Option<&Path>) -> [Finished; 2] {
+        let mut flags = vec!["--from", self.release.to_str().unwrap()];
+        flags.extend(key.iter().flat_map(|key| ["--key", key.to_str().unwrap()]));
+        let commands = [format!("'{}' swarm upgrade", skep::binary().unwrap().display()), format!("sh '{INSTALL_SH}'")];
+        commands.map(|command| self.host.sh(&format!("rm -f /run/executed; {command} {}", flags.join(" "))))
+    }
+
+    /// Returns how many of the two warned that they verified nothing.
+    #[track_caller]
+    fn accept(&self, key: Option<&Path>) -> usize {
+        let [upgrade, install] = self.run_both(key);
+        let warnings = format!("{}{}", upgrade.stderr, install.stderr).matches("signature was not verified").count();
+        // The release is opened first.
+        upgrade.fails_saying(1, &["not a swarm manager"]);
+        install.ok();
+        assert!(self.host.path("/run/executed").exists());
+        warnings
+    }
+
+    #[track_caller]
+    fn refuse(&self, key: Option<&Path>, reason: &str) {
+        for finished in self.run_both(key) {
+            finished.fails_saying(1, &[reason]);
+        }
+        assert!(!self.host.path("/run/executed").exists());
+    }
+}
+
+#[test]
+fn a_configured_key_must_have_signed_the_release() {
+    let fixture = Fixture::new();
+    let (publisher, stranger, release) = (fixture.signer("publisher"), fixture.signer("stranger"), &fixture.release);
+    let key = publisher.public_key();
+    assert_eq!(fixture.accept(None), 2);
+    fixture.refuse(Some(&key), "Download the signature");
+    publisher.sign(release).unwrap();
+    assert_eq!(fixture.accept(Some(&key)), 0);
+
+    // install.sh has saved the key, and a failed run does not replace it.
+    fixture.refuse(Some(&stranger.public_key()), "another key");
+    assert_eq!(fixture.accept(None), 0);
+    write_release(release, "x86_64", &[BINARY, b"\n"].concat()).unwrap();
+    fixture.refuse(None, "changed after they were signed");
+    let signature = release.join("SHA256SUMS.asc");
+    publisher.gpg(&["--output", signature.to_str().unwrap(), "--clearsign", INSTALL_SH]).unwrap();
+    fixture.refuse(None, "not a detached signature");
+
+    stranger.sign(release).unwrap();
+    fixture.refuse(None, "another key");
+    stranger.revoke().unwrap();
+    fixture.refuse(Some(&stranger.public_key()), "the key is revoked");
+    publisher.sign(release).unwrap();
+    publisher.expire().unwrap();
+    fixture.refuse(Some(&key), "the key has expired");
+    fixture.host.sh("mount --bind /dev/null $(command -v gpgv)").ok();
+    fixture.refuse(None, "cannot run gpgv");
+}
+
+#[test]
+fn a_key_file_may_be_binary_or_hold_several_public_keys() {
+    let fixture = Fixture::new();
+    let (signers, key) = (["old", "new"].map(|name| fixture.signer(name)), fixture.lab.directory().join("key"));
+    signers[1].sign(&fixture.release).unwrap();
+    fixture.refuse(Some(&key), "cannot read the release key");
+    signers[1].gpg(&["--output", key.to_str().unwrap(), "--export"]).unwrap();
+    assert_eq!(fixture.accept(Some(&key)), 0);
+    let both = signers.each_ref().map(|signer| fs::read_to_string(signer.public_key()).unwrap()).concat();
+    let edited = both.replacen("\n\n", "\nComment: old\n\n", 1).replace('\n', "\r\n");
+    fs::write(&key, format!("\u{feff}{edited}")).unwrap();
+    assert_eq!(fixture.accept(Some(&key)), 0);
+    let with_private_key = both + &signers[1].gpg(&["--armor", "--export-secret-keys"]).unwrap();
+    for content in ["", "<html>", &with_private_key] {
+        fs::write(&key, content).unwrap();
+        fixture.refuse(Some(&key), "is not an OpenPGP public key");
+    }
+}
