@@ -48,7 +48,7 @@ mod extended {
         let sh = |script: &str| server.sh(script).ok();
         sh(&format!("{INSTALL}; {RUN_APP}; skep exec app touch /data/kept; skep swarm init"));
         // Only the units' dependency mounts it at boot.
-        sh(r#"mkdir /srv/disk '/srv/my data'; echo '/srv/disk /srv/my\040data none bind,noauto' >>/etc/fstab
+        sh(r#"mkdir /srv/disk '/srv/my data'; printf '%s\n' '/srv/disk /srv/my\040data none bind,noauto' >>/etc/fstab
               mount '/srv/my data'; echo 'SKEP_ROOT="/srv/my data/skep"' >>/etc/skep/skep.env"#);
         server.sh("skep ps").fails_saying(1, &["skep system halt --release"]);
         assert!(sh(&format!("{INSTALL} 2>&1")).contains("no service was started"));

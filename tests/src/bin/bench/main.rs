@@ -15,6 +15,7 @@ mod contender;
 mod failures;
 mod files;
 mod images;
+mod install;
 mod measure;
 mod metrics;
 mod peers;
@@ -37,7 +38,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
-const PARTS: [Part; 13] = [
+const PARTS: [Part; 14] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
     ("peers", peers::measure, 5),
@@ -51,6 +52,7 @@ const PARTS: [Part; 13] = [
     ("churn", churn::measure, 3),
     ("api", api::measure, 9),
     ("volumes", volumes::measure, 3),
+    ("install", install::measure, 3),
 ];
 
 fn main() -> Result<()> {
