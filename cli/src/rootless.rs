@@ -14,6 +14,7 @@ use skep_runtime::rootless::{self, Presence};
 use crate::args::container::Command as OfContainer;
 use crate::args::{Command, Global, compose, stack, system};
 use crate::failure;
+use crate::install::data_root;
 
 /// What a command requires when run by an unprivileged user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,12 +75,16 @@ pub(crate) fn apply_user_directories(command: &Command, global: &mut Global) -> 
     Ok(())
 }
 
-/// Refuses a run directory of another data root before the command starts or calls an agent. `system halt` resolves that conflict.
+/// Refuses an unusable data root, or the run directory of another one, before the command starts or calls an agent.
 pub(crate) fn check_run_root(command: &Command, roots: &Roots) -> Result<()> {
     match (Requirement::for_command(command), command) {
-        (Requirement::Nothing | Requirement::Place, _) | (_, Command::System(system::Command::Halt(_))) => Ok(()),
+        (Requirement::Nothing | Requirement::Place, _) => Ok(()),
+        // It resolves a conflict over the run directory by using that directory's data root.
+        (_, Command::System(system::Command::Halt(_))) if roots.conflicting_root().is_some() => Ok(()),
         (Requirement::Root, _) if !geteuid().is_root() => Ok(()),
-        _ => roots.check_run_root().map_err(|error| to_command_failure(command, error.into())),
+        _ => data_root::require_usable(&roots.root)
+            .and_then(|()| Ok(roots.check_run_root()?))
+            .map_err(|error| to_command_failure(command, error)),
     }
 }
 

@@ -31,13 +31,14 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
         return Ok(0);
     }
     require_root()?;
+    let root = environment::configured_roots()?.root;
+    data_root::require_usable(&root)?;
     let layout = Layout::detect_on_host(prefix)?;
     let mut state = State::lock_and_load()?;
     let units_moved = install_files(&layout, args)?;
     state.create_settings_template()?;
     state.record.no_firewall |= args.no_firewall;
     state.save()?;
-    let root = environment::configured_roots()?.root;
     data_root::require_mounts(&root)?;
     data_root::remove_purge_record()?;
     let remedy = "exempt skep-agent in its override_rc, or it may restart all managers at once";
@@ -131,6 +132,7 @@ fn may_be_manager(node: &Node) -> bool {
 pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> {
     require_root()?;
     let (engine, layout) = (node.engine(), Layout::detect_on_host(None)?);
+    data_root::require_usable(&engine.roots().root)?;
     engine.roots().check_run_root()?;
     let data = engine.stored_data();
     let summary = format_uninstall_summary(&engine.roots().root, data.as_ref(), args.purge);

@@ -1,11 +1,12 @@
-//! What a data root outside /var/lib/skep needs on the host: units that wait for its mount, and a record for `apt purge`.
+//! What a data root outside /var/lib/skep needs on the host: checks before its use, units that wait for its mount, and a record for `apt purge`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
 use skep_common::files::{self, Durability};
 use skep_net::Finding;
 use skep_runtime::Roots;
@@ -14,6 +15,46 @@ use super::{environment, state, systemd};
 
 /// Read by the Debian package's postrm, which runs without the binary.
 const PURGE_RECORD: &str = "/etc/skep/data-root";
+
+/// Refuses a data root in which crash recovery would do harm: it deletes Docker's containers, and kills those of a missing disk.
+pub(crate) fn require_usable(root: &Path) -> Result<()> {
+    let name = root.display();
+    if let Some(point) = missing_mount(root) {
+        let point = point.display();
+        bail!("the data root {name} is on {point}, which is not mounted: mount it, or remove it from /etc/fstab");
+    }
+    let is_dockers =
+        root.join("volumes/metadata.db").is_file() && ["engine-id", "image"].iter().any(|it| root.join(it).exists());
+    ensure!(
+        !is_dockers,
+        "{name} is Docker's data root, and skep would delete Docker's containers in it: choose another directory \
+         with --root, or with SKEP_ROOT in {}. If Docker's data is no longer needed, delete {name}/volumes/metadata.db",
+        environment::FILE
+    );
+    Ok(())
+}
+
+/// The mount point in /etc/fstab for which the units would wait.
+fn missing_mount(root: &Path) -> Option<PathBuf> {
+    // While a system image is built, its fstab describes another machine.
+    if !systemd::is_systemd_running() {
+        return None;
+    }
+    let (table, real) = (fs::read("/etc/fstab").ok()?, real_path(root));
+    String::from_utf8_lossy(&table)
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'))
+        .filter_map(|line| line.split_ascii_whitespace().nth(1))
+        .map(|field| files::unescape_mount_path(field.as_bytes()))
+        .find(|point| (root.starts_with(point) || real.starts_with(point)) && is_unmounted(&real_path(point)))
+}
+
+/// The devices are compared first, because the mount table is long on a host with many containers.
+fn is_unmounted(point: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
+    point.parent().is_some_and(|parent| device(point).is_none_or(|it| Some(it) == device(parent)))
+        && files::mounts_in_tree(point).is_ok_and(|points| points.iter().all(|it| it != point))
+}
 
 /// Makes the units wait for the file system of `root`. They always wait for that of the default root.
 pub(crate) fn require_mounts(root: &Path) -> Result<()> {

@@ -58,6 +58,34 @@ fn a_run_directory_refuses_another_data_root_until_it_is_released() {
 }
 
 #[test]
+fn a_data_root_is_refused_if_it_is_not_mounted_or_is_dockers() {
+    let lab = Lab::without_images(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    let mut node = host.node.clone();
+    node.root = "/run/my disk/data".into();
+    let assert_refused = |reason: &str| {
+        for command in
+            ["ps", "swarm init", "system halt --release", "system install", "system uninstall --purge --force"]
+        {
+            node.skep(&Vec::from_iter(command.split(' '))).fails_saying(1, &[reason]);
+        }
+    };
+    host.sh(r"mkdir -p /etc/skep /run/systemd/system /run/disk '/run/my disk'
+        echo 'SKEP_ROOT=/run/my disk/data' >/etc/skep/skep.env
+        printf '%s\n' '/dev/a / xfs' ' #/dev/b /run/my\040disk/data xfs' '/run/disk /run/my\040disk/ none bind' >/etc/fstab")
+    .ok();
+    assert_refused("which is not mounted");
+    assert!(!host.path("/run/my disk/data").exists());
+    host.sh("mount --bind /run/disk '/run/my disk'").ok();
+    node.skep(&["ps"]).ok();
+
+    let container = format!("/run/disk/data/containers/{}", "a".repeat(64));
+    host.sh(&format!("cd /run/disk/data && mkdir {container} && touch engine-id volumes/metadata.db")).ok();
+    assert_refused("is Docker's data root");
+    assert!(host.path(&container).exists());
+}
+
+#[test]
 fn other_users_cannot_change_or_lock_the_state_whatever_the_umask() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();

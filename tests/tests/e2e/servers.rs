@@ -62,7 +62,9 @@ mod extended {
         sh("rm -r /etc/systemd/system/skep.service.d");
         assert!(server.sh("skep system check").stdout.contains("wait for the mount"));
 
-        sh("touch /srv/disk/skep/notes; dpkg --remove skep; dpkg --purge skep");
+        sh("touch /srv/disk/skep/notes; dpkg --remove skep; umount '/srv/my data'");
+        server.sh("dpkg --purge skep").fails_saying(1, &["/srv/my data, which is not mounted"]);
+        sh("mount '/srv/my data'; dpkg --purge skep");
         assert_eq!(sh("ls -A /srv/disk/skep; ip -br link show type bridge; find /etc /run -name '*skep*'"), "notes");
     }
 
