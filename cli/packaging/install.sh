@@ -88,6 +88,7 @@ require_runnable() {
 }
 
 save_key() {
+    [ -d "${HOST_KEY%/*}" ] || mkdir -m 755 "${HOST_KEY%/*}" || return
     install -m 644 "$work/key" "$HOST_KEY.new" && sync "$HOST_KEY.new" && mv -f "$HOST_KEY.new" "$HOST_KEY"
 }
 
@@ -134,12 +135,13 @@ main() {
     tar -xzf "$work/$tarball" -C "$work" --strip-components=1 --no-same-owner || fail "cannot unpack $tarball; nothing was changed"
     rm "$work/$tarball"
     require_runnable
-    # shellcheck disable=SC2086 # Each flag is a word.
-    "$work/bin/skep" system install $flags
+    # First, because an installation that fails late leaves skep installed.
     if [ -n "$key" ] && [ "$key" != "$HOST_KEY" ]; then
-        save_key || fail "skep is installed, but the key was not saved: copy it to $HOST_KEY"
+        save_key || fail "cannot save the key as $HOST_KEY; nothing was installed"
         echo "Saved the key as $HOST_KEY: later releases must be signed with it."
     fi
+    # shellcheck disable=SC2086 # Each flag is a word.
+    "$work/bin/skep" system install $flags
 }
 
 # Last, so that a truncated download of this script does nothing.

@@ -20,9 +20,9 @@ find_key() {
     fingerprint=$(awk -F: '$1 == "fpr" { print $10; exit }' <<<"$listing")
 }
 
-# export_key [--armor]
+# export_key [--armor]: without revoked subkeys, because rpm cannot import a key that has one.
 export_key() {
-    gpg --batch --no-armor --export-options export-minimal "$@" --export "$fingerprint"
+    gpg --batch --no-armor --export-options export-minimal --export-filter 'drop-subkey=revoked -t' "$@" --export "$fingerprint"
 }
 
 # gpg_sign ARGUMENT…

@@ -138,6 +138,20 @@ mod extended {
     }
 
     #[test]
+    fn a_revoked_subkey_is_refused_and_can_be_replaced() {
+        let publisher = Publisher::new();
+        let sh = |script: &str| publisher.sh(script);
+        sh(r#"make_key publisher rsa2048; make_release 1.0.0; source signing.sh; find_key
+            add_subkey() { gpg --batch --passphrase '' --quick-add-key "$fingerprint" rsa2048 sign 1y; }
+            add_subkey; sign 1.0.0
+            printf 'key 1\nrevkey\ny\n1\n\ny\nsave\n' | gpg --batch --command-fd 0 --edit-key publisher
+            add_subkey"#)
+        .ok();
+        sh("repository 1.0.0 site").fails_saying(1, &["is not signed"]);
+        sh("sign 1.0.0; repository 1.0.0 site").ok();
+    }
+
+    #[test]
     fn apt_and_dnf_install_from_the_repository_and_refuse_forgeries() {
         let publisher = Publisher::new();
         let sh = |script: &str| publisher.sh(script);

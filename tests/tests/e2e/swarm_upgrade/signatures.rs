@@ -88,6 +88,18 @@ fn a_configured_key_must_have_signed_the_release() {
 }
 
 #[test]
+fn an_installation_that_fails_late_keeps_the_key() {
+    let fixture = Fixture::new();
+    let publisher = fixture.signer("publisher");
+    write_release(&fixture.release, "x86_64", b"#!/bin/sh\n[ $1 = --version ] || exit 7\n").unwrap();
+    publisher.sign(&fixture.release).unwrap();
+    let [_, install] = fixture.run_both(Some(&publisher.public_key()));
+    install.fails_saying(7, &[]);
+    write_release(&fixture.release, "x86_64", BINARY).unwrap();
+    fixture.refuse(None, "changed after they were signed");
+}
+
+#[test]
 fn a_key_file_may_be_binary_or_hold_several_public_keys() {
     let fixture = Fixture::new();
     let (signers, key) = (["old", "new"].map(|name| fixture.signer(name)), fixture.lab.directory().join("key"));
