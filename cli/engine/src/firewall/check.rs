@@ -1,4 +1,4 @@
-//! Reports the swarm's ports that firewalld or ufw close to a node, and a VXLAN port that they open to everyone.
+//! Reports the swarm's ports that firewalld or ufw close to a node, or open more widely than is safe or intended.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -6,8 +6,8 @@ use skep_net::{Finding, Net};
 
 use super::flows::{Flow, Member, anyone};
 use super::monitor::Status;
-use super::rules::{Port, Ruleset, format_subnet};
-use super::{Firewall, ufw};
+use super::rules::{Addresses, Entry, Port, Rule, Ruleset, format_subnet};
+use super::{Firewall, firewalld, record, ufw};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
@@ -48,9 +48,16 @@ impl Engine {
                 "remove that cause; the agent retries",
             )
         }));
+        if firewalls.contains(&Firewall::Firewalld) && firewalld::is_in_panic_mode()? {
+            findings
+                .push(Finding::new("firewalld is in panic mode, and drops all packets", "firewall-cmd --panic-off"));
+        }
+        let recorded = record::list_rules()?;
         for firewall in firewalls {
             let ruleset = firewall.read_rules()?;
             findings.extend(find_closed_ports(&ruleset, &flows));
+            findings.extend(find_overridden_limits(&ruleset, &flows, &recorded));
+            findings.extend(find_overridden_denials(&ruleset, &flows, &recorded));
             findings.extend(find_exposed_vxlan(&ruleset, &member, Net::find_route_link(STRANGER)));
         }
         Ok(findings)
@@ -79,6 +86,54 @@ fn describe_closed_port(ruleset: &Ruleset, flow: &Flow) -> Finding {
     match ruleset.first_match(flow) {
         None => Finding::new(problem, command),
         Some(denial) => Finding::new(problem, format!("remove `{}`, and run: {command}", denial.text)),
+    }
+}
+
+/// Reports skep's wide rules for ports whose sources the operator has limited since. The agent leaves them, because the
+/// operator's rules may be incomplete or temporary.
+fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
+    let of_operator = ruleset.without(recorded);
+    let describe = |flow: &Flow| {
+        let rule = Some(ruleset.rule_for(flow)).filter(|rule| recorded.contains(rule) && ruleset.has(rule))?;
+        let mut candidates = of_operator.entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
+        let limit = candidates.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
+        let removal = match rule.firewall {
+            Firewall::Firewalld => rule.command().replace("--add-rich-rule", "--remove-rich-rule"),
+            Firewall::Ufw => format!("ufw delete {}", rule.text()),
+        };
+        Some(Finding::new(
+            format!("`{}` does not limit {}, which skep has opened to {}", limit.text, flow.port, flow.source),
+            format!("remove your rule, or admit all nodes yourself and run: {removal}"),
+        ))
+    };
+    let is_widened = |flow: &&Flow| !flow.is_from_one_node() && ruleset.accepts(flow) && !of_operator.accepts(flow);
+    flows.iter().filter(is_widened).filter_map(describe).collect()
+}
+
+/// Reports bans that ufw has appended after skep's rules. firewalld evaluates denials first.
+fn find_overridden_denials(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
+    let of_operator = ruleset.without(recorded);
+    let describe = |denial: &Entry| {
+        let mut denied = flows.iter().flat_map(|flow| narrow_flow(&flow.interface, flow, denial));
+        let (port, text) =
+            (denied.find(|flow| ruleset.accepts(flow) && !of_operator.accepts(flow))?.port, &denial.text);
+        Some(Finding::new(
+            format!("`{text}` does not close {port}, because skep's rule comes first in ufw"),
+            format!("ufw delete {text} && ufw prepend {text}"),
+        ))
+    };
+    let denials = of_operator.entries.iter().filter(|entry| !entry.accepts && ruleset.firewall == Firewall::Ufw);
+    denials.filter_map(describe).take(LISTED_MAX).collect()
+}
+
+/// The parts of `flow` whose sources `entry` lists. A rule for any source lists none.
+fn narrow_flow(scope: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
+    match &entry.source {
+        Addresses::In(sources) if entry.matches_except_source(scope, flow) => {
+            let inside = sources.iter().filter(|source| source.prefix_len() > 0 && flow.source.contains(*source));
+            inside.map(|source| Flow { source: *source, ..flow.clone() }).collect()
+        }
+        _ => Vec::new(),
     }
 }
 

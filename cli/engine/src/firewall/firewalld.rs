@@ -46,6 +46,10 @@ pub(super) fn is_running() -> Result<bool> {
     }
 }
 
+pub(super) fn is_in_panic_mode() -> Result<bool> {
+    Ok(Client::connect()?.query(MAIN, "queryPanicMode", &[], Reply::read_u32)? != 0)
+}
+
 /// A rich rule in firewalld's canonical form, or a plain port.
 pub(super) fn rule_text(rule: &Rule) -> String {
     let (side, subnet) = match (rule.source, rule.destination) {

@@ -119,6 +119,11 @@ pub(super) fn load<T: DeserializeOwned>(path: impl AsRef<Path>) -> Result<Option
     files::load(path.as_ref()).map_err(|error| Error::new(ErrorKind::Internal, chain_of(&error)))
 }
 
+/// The rules that skep has added.
+pub(super) fn list_rules() -> Result<Vec<Rule>> {
+    Ok(load::<Record>(RECORD)?.unwrap_or_default().rules)
+}
+
 /// Whether skep is installed on this host, and without `--no-firewall`.
 pub(super) fn may_change_firewall() -> Result<bool> {
     Ok(is_in_host_network() && load::<Installation>(INSTALLATION)?.is_some_and(|it| !it.no_firewall))

@@ -104,7 +104,11 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn matches_except_source(&self, scope: &str, flow: &Flow) -> bool {
+    pub(super) fn names_port(&self, port: Port) -> bool {
+        port.number().is_some_and(|number| self.ports == Some(number..=number))
+    }
+
+    pub(super) fn matches_except_source(&self, scope: &str, flow: &Flow) -> bool {
         let is_protocol = |name: &str| name == flow.port.protocol() || (name, flow.port) == ("50", Port::Esp);
         (self.scope.is_empty() || matches_interface(&self.scope, scope))
             && self.is_ipv6.is_none_or(|is_ipv6| is_ipv6 == flow.source.addr().is_ipv6())
@@ -169,9 +173,8 @@ impl Ruleset {
     pub(super) fn limits_sources(&self, flow: &Flow, all: &[Flow]) -> bool {
         let scope = self.scope_of(flow);
         self.entries.iter().filter(|entry| entry.accepts && entry.matches_except_source(scope, flow)).any(|entry| {
-            let names_port = flow.port.number().is_some_and(|port| entry.ports == Some(port..=port));
             let mut nodes = all.iter().map(|other| other.source).chain([flow.destination.into()]);
-            names_port || nodes.any(|node| entry.source.contains(node))
+            entry.names_port(flow.port) || nodes.any(|node| entry.source.contains(node))
         })
     }
 

@@ -9,6 +9,8 @@ use crate::ErrorKind;
 use crate::error::{Error, Result};
 
 const DEFAULTS: &str = "/etc/default/ufw";
+/// The comment `skep`, as ufw stores it.
+const COMMENT: &str = " comment=736b6570";
 
 fn has_setting(path: &str, key: &str, value: &str) -> bool {
     let text = fs::read_to_string(path).unwrap_or_default();
@@ -25,13 +27,17 @@ pub(super) fn is_loaded() -> Result<bool> {
     Ok(tool::run("ufw", &["status"])?.contains("Status: active"))
 }
 
-pub(super) fn read_rules() -> Result<Ruleset> {
+fn read_rule_files() -> Result<String> {
     let read = |path: &str| fs::read_to_string(path).map_err(Error::file("read", Path::new(path)));
     let mut text = read("/etc/ufw/user.rules")?;
     if has_setting(DEFAULTS, "IPV6", "yes") {
         text += &read("/etc/ufw/user6.rules")?;
     }
-    let mut ruleset = parse_rules(&text);
+    Ok(text)
+}
+
+pub(super) fn read_rules() -> Result<Ruleset> {
+    let mut ruleset = parse_rules(&read_rule_files()?);
     if has_setting(DEFAULTS, "DEFAULT_INPUT_POLICY", "accept") {
         ruleset.entries.push(Entry { text: "default allow incoming".to_owned(), accepts: true, ..Entry::default() });
     }
@@ -88,7 +94,12 @@ pub(super) fn add(rule: &Rule) -> Result<()> {
 }
 
 pub(super) fn remove(rule: &Rule) -> Result<()> {
-    if tool::is_installed("ufw") { run(&format!("delete {}", rule_text(rule))) } else { Ok(()) }
+    if !tool::is_installed("ufw") {
+        return Ok(());
+    }
+    // When the operator adds an equal rule, ufw only replaces the comment.
+    let is_taken_over = read_rule_files()?.lines().any(|line| !line.ends_with(COMMENT) && parse_rules(line).has(rule));
+    if is_taken_over { Ok(()) } else { run(&format!("delete {}", rule_text(rule))) }
 }
 
 fn run(arguments: &str) -> Result<()> {
