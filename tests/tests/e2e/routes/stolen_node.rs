@@ -1,6 +1,8 @@
 //! Replacing keys: the security page's procedures as written, and the failures of `route renew`.
 
 use std::fs::{self, File};
+use std::net::TcpStream;
+use std::time::Duration;
 
 use skep_tests::api::finish;
 use skep_tests::test_ca::TestCa;
@@ -17,6 +19,7 @@ const UNTRUSTED: i32 = 60;
 
 fn follow_section(lab: &Lab, heading: &str) {
     let page = read_page(lab, "docs/security.md").replace("/mnt", lab.directory().to_str().unwrap());
+    let page = page.replace("# nft ", "# PATH=$PATH:/usr/sbin nft ");
     run_commands(lab, page.split("\n## ").find(|section| section.starts_with(heading)).unwrap());
 }
 
@@ -45,7 +48,13 @@ fn replace_credentials(site: &Site<'_>, role: &str, assert_refused: impl Fn(&Nod
     let (old_serial, token) = (serial(stolen), site.run(&format!("swarm join-token -q {role}")));
     stolen.kill_agent();
 
+    follow_section(lab, "Isolate a node");
+    for port in [2377, 7946] {
+        let target = (one.address, port).into();
+        stolen.namespace.inside(move || Ok(TcpStream::connect_timeout(&target, Duration::from_secs(1))?)).unwrap_err();
+    }
     follow_section(lab, &format!("A stolen {role}"));
+    one.namespace.tool(&["nft", "delete", "table", "inet", "quarantine"]).unwrap();
 
     fs::copy(lab.directory().join("manual/routes-root.pem"), &site.roots).unwrap();
     site.trust(&pebble.root_pem);
