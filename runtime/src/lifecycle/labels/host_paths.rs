@@ -10,10 +10,11 @@ use crate::kernel::selinux;
 use crate::records::roots::Roots;
 
 /// With another label on one of these, the host might not boot or accept logins.
-const SYSTEM_PATHS: &str = "/ /bin /dev /etc /etc/group /etc/passwd /etc/pki /etc/shadow /etc/ssh /home /lib /lib64 /media /mnt \
-                            /opt /root /run /sbin /srv /tmp /usr /var /var/lib /var/log";
+const SYSTEM_PATHS: &str = "/ /bin /dev /etc /etc/group /etc/gshadow /etc/passwd /etc/pki /etc/pki/tls /etc/pki/tls/private \
+                            /etc/shadow /etc/ssh /etc/sudoers /home /lib /lib64 /media /mnt /opt /root /run /sbin /srv /tmp /usr \
+                            /var /var/lib /var/log";
 /// The same, including everything below them.
-const SYSTEM_TREES: [&str; 4] = ["/boot", "/proc", "/sys", "/usr"];
+const SYSTEM_TREES: &str = "/boot /etc/pam.d /etc/selinux /etc/ssh /etc/sudoers.d /proc /sys /usr";
 /// The types of directories that the policy has not assigned to a service of the host.
 const GENERIC_TYPES: &str = "admin_home_t container_file_t container_runtime_tmpfs_t container_var_lib_t default_t mnt_t tmp_t \
                              tmpfs_t unlabeled_t user_home_t user_tmp_t usr_t var_lib_t var_t";
@@ -24,8 +25,19 @@ pub(super) fn is_protected(roots: &Roots, path: &Path) -> bool {
     let resolve = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let (path, root, run_root) = (resolve(path), resolve(&roots.root), resolve(&roots.run_root));
     let mut protected = SYSTEM_PATHS.split(' ').map(Path::new).chain(root.ancestors()).chain(run_root.ancestors());
-    SYSTEM_TREES.iter().any(|tree| path.starts_with(tree))
+    SYSTEM_TREES.split(' ').any(|tree| path.starts_with(tree))
+        || has_login_keys(&path)
         || identity(&path).is_some_and(|file| protected.any(|other| identity(other) == Some(file)))
+}
+
+/// Whether `path` is or contains an account's `authorized_keys`, which sshd cannot read with a container's label.
+fn has_login_keys(path: &Path) -> bool {
+    let candidates = [path.join(".ssh/authorized_keys"), path.join("authorized_keys"), path.to_owned()];
+    // The keys of an SSH server in a container, such as a Git host's, have another type.
+    candidates.iter().any(|file| {
+        file.ends_with(".ssh/authorized_keys")
+            && selinux::file_label(file).is_some_and(|label| selinux::type_of(&label) == "ssh_home_t")
+    })
 }
 
 /// Whether a new label on `path` takes it from neither the system, a confined service, nor other NFS clients.
@@ -41,6 +53,21 @@ pub(super) fn is_safe_to_relabel(roots: &Roots, path: &Path) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_files_for_logins_keep_their_labels() {
+        let home = tempfile::tempdir_in("/var/tmp").unwrap();
+        let [ssh, keys, project] = [".ssh", ".ssh/authorized_keys", "project"].map(|name| home.path().join(name));
+        fs::create_dir(&ssh).unwrap();
+        fs::write(&keys, "").unwrap();
+        let roots = Roots::default();
+        for (name, expected) in [("ssh_home_t", true), ("container_file_t", false)] {
+            selinux::set_file_label(&keys, &format!("system_u:object_r:{name}:s0")).unwrap();
+            assert_eq!([home.path(), &ssh, &keys].map(|path| is_protected(&roots, path)), [expected; 3], "{name}");
+            assert!(!is_protected(&roots, &project));
+        }
+        assert!(is_protected(&roots, Path::new("/etc/ssh/ssh_host_ed25519_key")));
+    }
 
     #[test]
     fn the_system_its_services_and_the_data_root_keep_their_labels() {
