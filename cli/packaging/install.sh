@@ -44,6 +44,8 @@ decode_key() {
     case $(od -An -tx1 -N1 "$1" | tr -d ' ') in
         98 | 99 | 9a | c6) cat "$1" ;;
         *)
+            # A binary key after an armoured one would be skipped.
+            [ "$(tr -cd '\000' <"$1" | wc -c)" -eq 0 ] || return
             ! grep -q 'PRIVATE KEY BLOCK' "$1" && tr -d '\r\t ' <"$1" | LC_ALL=C awk '
                 /-----ENDPGP/ { inside = 0 }
                 inside && !/:/ && !/^=/
@@ -52,15 +54,47 @@ decode_key() {
     esac
 }
 
+# Fails for malformed packets (RFC 4880, 4.2). Prints a line for each repeated key (tag 6), and for each revocation (tag 2, type 32)
+# that does not directly follow its key.
+find_appended_updates() {
+    od -An -v -tu1 "$1" | awk '
+        function number(count, sum) { while (count-- > 0) sum = sum * 256 + bytes[at++]; return sum }
+        { for (i = 1; i <= NF; i++) bytes[total++] = $i }
+        END {
+            for (at = 0; at < total; at += size) {
+                header = number(1)
+                if (header >= 192) {
+                    tag = header % 64; size = number(1)
+                    if (size == 255) size = number(4)
+                    else if (size >= 224) exit 1
+                    else if (size >= 192) size = (size - 192) * 256 + number(1) + 192
+                } else if (header >= 128 && header % 4 != 3) {
+                    tag = int(header / 4) % 16; size = number(header % 4 == 2 ? 4 : header % 4 + 1)
+                } else exit 1
+                if (at + size > total) exit 1
+                if (tag == 6) {
+                    body = ""
+                    for (i = 0; i < size; i++) body = body " " bytes[at + i]
+                    if (keys[body]++) print "key"
+                }
+                if (tag == 2 && bytes[at + 1] == 32 && !follows_key) print "revocation"
+                if (tag != 2 && tag != 12) follows_key = (tag == 6)
+            }
+        }'
+}
+
 refuse_signature() {
     fail "cannot verify the signature $from/SHA256SUMS.asc with the key $key: $*; nothing was changed"
 }
 
 verify_signature() {
     cat -- "$key" >"$work/key" || fail "cannot read the release key $key"
-    if ! decode_key "$work/key" >"$work/keyring.gpg" || [ ! -s "$work/keyring.gpg" ]; then
+    if ! decode_key "$work/key" >"$work/keyring.gpg" || [ ! -s "$work/keyring.gpg" ] ||
+        ! updates=$(find_appended_updates "$work/keyring.gpg"); then
         fail "$key is not an OpenPGP public key: use the output of 'gpg --armor --export'"
     fi
+    [ -z "$updates" ] ||
+        fail "$key has a second copy of a key or a separate revocation, which gpgv would ignore: keep only the newest export of each key"
     command -v gpgv >/dev/null || refuse_signature "cannot run gpgv. Install the package gpgv or gnupg2"
     (fetch SHA256SUMS.asc) || refuse_signature "it is missing. Download the signature with the release"
     code=0

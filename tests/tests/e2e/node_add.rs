@@ -121,7 +121,9 @@ fn hosts_are_installed_and_joined_over_ssh() {
     assert_eq!(fs::read(hosts[0].path("/etc/skep/release-key.asc")).unwrap(), fs::read(&public_key).unwrap());
     hosts[0].sh(r#"grep -rE '"no_firewall": ?true' /etc/skep"#).ok();
     filter_input(&hosts[0].node, &["tcp dport 7946 reject"]);
-    add("root", &hosts[0], &["--check-timeout", "1ns"]).fails_saying(1, &blocked);
+    hosts[0].sh("mv /etc/skep/release-key.asc /run/key").ok();
+    add("root", &hosts[0], &[&signed[..], &["--check-timeout", "1ns"]].concat()).fails_saying(1, &blocked);
+    hosts[0].sh("cmp /etc/skep/release-key.asc /run/key").ok();
     hosts[0].node.stop_agent();
     add("root", &hosts[0], &[]).fails_saying(1, &["already in a swarm", "not running"]);
 }

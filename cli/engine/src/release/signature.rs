@@ -1,5 +1,6 @@
 //! The OpenPGP key that releases must be signed with, and the verification of a detached signature by gpgv(1).
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -16,6 +17,12 @@ use crate::error::{Error, Result};
 pub const RELEASE_KEY_PATH: &str = "/etc/skep/release-key.asc";
 /// The limit for a key, a signature and a list of checksums.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+// Packet tags and a signature type (RFC 4880, 4.3 and 5.2.1).
+const SIGNATURE: u8 = 2;
+const PUBLIC_KEY: u8 = 6;
+const TRUST: u8 = 12;
+const KEY_REVOCATION: u8 = 0x20;
 
 /// gpgv's status keywords that refuse a signature. Its exit code is 0 for some of them. install.sh has the same list.
 const REFUSALS: [(&str, &str); 5] = [
@@ -39,7 +46,7 @@ impl ReleaseKey {
     /// Reads `path`, or else [`RELEASE_KEY_PATH`]. `None` if there is no `path` and that file does not exist.
     ///
     /// # Errors
-    /// The file cannot be read, or holds something other than public keys.
+    /// The file cannot be read, holds something other than public keys, or has an update appended to a key.
     pub fn load(path: Option<&Path>) -> Result<Option<Self>> {
         let is_missing =
             || fs::symlink_metadata(RELEASE_KEY_PATH).is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
@@ -48,12 +55,15 @@ impl ReleaseKey {
         }
         let path = path.unwrap_or(Path::new(RELEASE_KEY_PATH));
         let content = read_small_file(path).map_err(Error::file("read the release key", path))?;
-        let keyring = decode_public_keys(&content).ok_or_else(|| {
-            Error::bad_argument(format!(
-                "{} is not an OpenPGP public key: use the output of `gpg --armor --export`",
-                path.display()
-            ))
-        })?;
+        let refusal = |reason: &str| Error::bad_argument(format!("{} {reason}", path.display()));
+        let invalid = || refusal("is not an OpenPGP public key: use the output of `gpg --armor --export`");
+        let keyring = decode_public_keys(&content).ok_or_else(invalid)?;
+        if has_appended_update(&keyring).ok_or_else(invalid)? {
+            return Err(refusal(
+                "has a second copy of a key or a separate revocation, which gpgv would ignore: keep only the newest \
+                 export of each key",
+            ));
+        }
         Ok(Some(Self { path: path.to_owned(), content, keyring }))
     }
 
@@ -109,6 +119,10 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
     if is_public_key_packet(content) {
         return Some(content.to_vec());
     }
+    // A binary key after an armoured one would be skipped.
+    if content.contains(&0) {
+        return None;
+    }
     let (text, mut keyring) = (String::from_utf8_lossy(content), Vec::new());
     for block in text.split("-----BEGIN PGP ").skip(1) {
         let (body, _) = block.strip_prefix("PUBLIC KEY BLOCK-----")?.split_once("-----END PGP ")?;
@@ -117,4 +131,37 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
         keyring.extend(STANDARD.decode(encoded).ok()?);
     }
     is_public_key_packet(&keyring).then_some(keyring)
+}
+
+/// gpgv reads only the first copy of a key, and only a revocation that directly follows it. `None` if a packet is malformed.
+fn has_appended_update(mut keyring: &[u8]) -> Option<bool> {
+    let (mut keys, mut follows_key) = (BTreeSet::new(), false);
+    while !keyring.is_empty() {
+        match take_packet(&mut keyring)? {
+            (PUBLIC_KEY, body) if !keys.insert(body) => return Some(true),
+            (SIGNATURE, [_, KEY_REVOCATION, ..]) if !follows_key => return Some(true),
+            (SIGNATURE | TRUST, _) => {}
+            (tag, _) => follows_key = tag == PUBLIC_KEY,
+        }
+    }
+    Some(false)
+}
+
+/// Removes the first packet (RFC 4880, 4.2), and returns its tag and body. Keys have no partial or indeterminate lengths.
+fn take_packet<'a>(input: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
+    let header = *input.split_off_first()?;
+    let mut number = |bytes: usize| {
+        Some(input.split_off(..bytes)?.iter().fold(0, |sum: usize, byte| sum * 256 + usize::from(*byte)))
+    };
+    let (tag, length) = match header {
+        0x80..0xc0 if header & 3 != 3 => ((header >> 2) & 0x0f, number(1 << (header & 3))?),
+        0xc0.. => match number(1)? {
+            first @ ..192 => (header & 0x3f, first),
+            first @ 192..224 => (header & 0x3f, (first - 192) * 256 + number(1)? + 192),
+            255 => (header & 0x3f, number(4)?),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    Some((tag, input.split_off(..length)?))
 }

@@ -4,7 +4,7 @@
 //! its standard input.
 
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_engine::docker::node::Node as Member;
@@ -51,10 +51,8 @@ const INSTALL_AND_JOIN: &[&str] = &[
     "exit 1; fi",
     r#""$stage/skep" system install $2"#,
     r#"elif [ -n "$2" ]; then $skep system install $2; fi"#,
-    r#"if [ -n "$key" ]; then mkdir -p -m 755 "${4%/*}"; echo "$key" | base64 -d >"$4.new"; chmod 644 "$4.new""#,
-    r#"if [ ! -e "$4" ]; then mv "$4.new" "$4""#,
-    r#"elif [ "$(sha256sum <"$4")" != "$(sha256sum <"$4.new")" ]; then echo "WARNING: the host keeps its different key in $4" >&2; fi"#,
-    r#"rm -f "$4.new"; fi"#,
+    "key_path=$4",
+    SAVE_KEY,
     "check=$3",
     "shift 4",
     // Its findings are for the operator to read; none of them prevents a join.
@@ -66,12 +64,24 @@ const INSTALL_AND_JOIN: &[&str] = &[
     r#"$skep swarm join --token "$token" "$@"; fi"#,
 ];
 
+/// Writes the Base64 text `$key`, unless it is empty, to `$key_path`.
+const SAVE_KEY: &str = concat!(
+    r#"if [ -n "$key" ]; then mkdir -p -m 755 "${key_path%/*}"; echo "$key" | base64 -d >"$key_path.new"; chmod 644 "$key_path.new"; "#,
+    r#"if [ ! -e "$key_path" ]; then mv "$key_path.new" "$key_path"; "#,
+    r#"elif [ "$(sha256sum <"$key_path")" != "$(sha256sum <"$key_path.new")" ]; then echo "WARNING: the host keeps its different key in $key_path" >&2; fi; "#,
+    r#"rm -f "$key_path.new"; fi"#,
+);
+
 /// `--token-file` and the connectivity check came in the same release.
 const IF_CURRENT_RELEASE: &str = "if $skep swarm join --help | grep -e --token-file >/dev/null";
 
 /// For a host that is a member already. `$1` is an optional flag for the installer; `$2` is the check's timeout, or empty.
+/// `$3` is the path of the release key.
 const CHECK_MEMBER: &[&str] = &[
     "set -eu",
+    "read -r key",
+    "key_path=$3",
+    SAVE_KEY,
     "PATH=/usr/local/bin:$PATH",
     "skep=skep",
     r#"if [ -n "$1" ]; then $skep system install $1 >&2; fi"#,
@@ -104,7 +114,7 @@ pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
             role.word(),
             member.hostname()
         );
-        check_member(node, args, &member.id, role)?;
+        check_member(node, args, &member.id, role, key.as_ref())?;
         output::print_line(format!("{name} is already a {actual} of this swarm."))?;
         return Ok(0);
     }
@@ -139,11 +149,12 @@ fn has_joined(node: &Node, args: &Add) -> bool {
 }
 
 /// Fails unless both the host and the managers say that this member works.
-fn check_member(node: &Node, args: &Add, id: &str, role: Role) -> Result<()> {
+fn check_member(node: &Node, args: &Add, id: &str, role: Role, key: Option<&ReleaseKey>) -> Result<()> {
     let failure = format!("{} is in the swarm, but does not work properly", args.destination.host);
     let timeout = args.check.check_timeout.map_or("10s".to_owned(), |timeout| format!("{timeout}ns"));
-    let arguments = [installer_flag(args), if args.check.no_check { "" } else { &timeout }];
-    let status = build_ssh_command(args, CHECK_MEMBER, &arguments).stdin(Stdio::null()).status().context(NO_SSH)?;
+    let arguments = [installer_flag(args), if args.check.no_check { "" } else { &timeout }, RELEASE_KEY_PATH];
+    let key = key.map(ReleaseKey::to_base64).unwrap_or_default();
+    let status = run_with_input(build_ssh_command(args, CHECK_MEMBER, &arguments), &key, &[])?;
     ensure!(status.code() != Some(SSH_FAILED), "ssh lost the connection to {}", args.destination.host);
     ensure!(status.success(), "{failure} (see above)");
     let member =
@@ -226,17 +237,20 @@ fn install_and_join(
     let mut arguments = vec![binary.map_or("", |binary| &binary.sha256), installer_flag(args), check, RELEASE_KEY_PATH];
     arguments.extend(args.advertise_addr.iter().flat_map(|address| ["--advertise-addr", address.as_str()]));
     arguments.push(&invitation.address);
-    let mut child =
-        build_ssh_command(args, INSTALL_AND_JOIN, &arguments).stdin(Stdio::piped()).spawn().context(NO_SSH)?;
-    if let Some(mut input) = child.stdin.take() {
-        let content = binary.map_or(&[][..], |binary| &binary.content);
-        let key = key.map(ReleaseKey::to_base64).unwrap_or_default();
-        // A broken pipe means that the other side has failed, and has printed why.
-        writeln!(input, "{}\n{key}", invitation.token).and_then(|()| input.write_all(content)).ok();
-    }
-    let status = child.wait().context("cannot wait for ssh")?;
+    let lines = format!("{}\n{}", invitation.token, key.map(ReleaseKey::to_base64).unwrap_or_default());
+    let content = binary.map_or(&[][..], |binary| &binary.content);
+    let status = run_with_input(build_ssh_command(args, INSTALL_AND_JOIN, &arguments), &lines, content)?;
     ensure!(status.success(), "{} was not added (see above). Fix the cause and run this again", args.destination.host);
     Ok(())
+}
+
+fn run_with_input(mut ssh: Command, lines: &str, content: &[u8]) -> Result<ExitStatus> {
+    let mut child = ssh.stdin(Stdio::piped()).spawn().context(NO_SSH)?;
+    if let Some(mut input) = child.stdin.take() {
+        // A broken pipe means that the other side has failed, and has printed why.
+        writeln!(input, "{lines}").and_then(|()| input.write_all(content)).ok();
+    }
+    child.wait().context("cannot wait for ssh")
 }
 
 async fn revoke_join_token(node: &Node, token: &str) -> Result<()> {

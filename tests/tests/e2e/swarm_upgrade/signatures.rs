@@ -117,3 +117,30 @@ fn a_key_file_may_be_binary_or_hold_several_public_keys() {
         fixture.refuse(Some(&key), "is not an OpenPGP public key");
     }
 }
+
+#[test]
+fn an_update_that_is_appended_to_the_key_file_is_refused() {
+    let fixture = Fixture::new();
+    let (publisher, key) = (fixture.signer("publisher"), fixture.lab.directory().join("key"));
+    let export = || {
+        publisher.gpg(&["--output", key.to_str().unwrap(), "--export"]).unwrap();
+        (fs::read(publisher.public_key()).unwrap(), fs::read(&key).unwrap())
+    };
+    publisher.sign(&fixture.release).unwrap();
+    let (old_text, old_binary) = export();
+    publisher.revoke().unwrap();
+    let (new_text, new_binary) = export();
+    // The second packet. Each has a header of two bytes, which ends with its length.
+    let rest = &new_binary[2 + usize::from(new_binary[1])..];
+    let revocation = rest[..2 + usize::from(rest[1])].to_vec();
+    for (old, new, reason) in [
+        (&old_text, &new_text, "second copy"),
+        (&old_binary, &new_binary, "second copy"),
+        (&old_binary, &revocation, "separate revocation"),
+        (&old_text, &new_binary, "not an OpenPGP public key"),
+        (&old_binary, &new_text, "not an OpenPGP public key"),
+    ] {
+        fs::write(&key, [&old[..], new].concat()).unwrap();
+        fixture.refuse(Some(&key), reason);
+    }
+}
