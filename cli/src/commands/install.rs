@@ -60,7 +60,10 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     warn_if_step_failed("provide /var/run/docker.sock", layout.link_docker_socket());
     systemd::reload_systemd_config()?;
     if let Err(conflict) = node.engine().roots().check_run_root() {
-        eprintln!("WARNING: no service was started or restarted: {conflict}");
+        let message = format!("no service was started or restarted, and the agent may not start again: {conflict}");
+        // The failure stops `swarm upgrade` while the old agent still runs. In a package, it would block the package manager.
+        ensure!(layout.is_packaged(), "the files are installed, but {message}");
+        eprintln!("WARNING: {message}");
     } else {
         data_root::warn_of_other_roots(&root, &node.engine().roots().root);
         warn_if_step_failed(
@@ -134,6 +137,7 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
     let (engine, layout) = (node.engine(), Layout::detect_on_host(None)?);
     data_root::require_usable(&engine.roots().root)?;
     engine.roots().check_run_root()?;
+    data_root::require_host_roots(engine.roots())?;
     let data = engine.stored_data();
     let summary = format_uninstall_summary(&engine.roots().root, data.as_ref(), args.purge);
     if args.force {

@@ -15,13 +15,15 @@ use super::{environment, state, systemd};
 
 /// Read by the Debian package's postrm, which runs without the binary.
 const PURGE_RECORD: &str = "/etc/skep/data-root";
+/// The directories of a data root that may have a separate disk.
+const MOUNTABLE_ENTRIES: [&str; 4] = ["containers", "images", "swarm", "volumes"];
 
 /// Refuses a data root in which crash recovery would do harm: it deletes Docker's containers, and kills those of a missing disk.
 pub(crate) fn require_usable(root: &Path) -> Result<()> {
     let name = root.display();
     if let Some(point) = missing_mount(root) {
         let point = point.display();
-        bail!("the data root {name} is on {point}, which is not mounted: mount it, or remove it from /etc/fstab");
+        bail!("the data root {name} needs {point}, which is not mounted: mount it, or remove it from /etc/fstab");
     }
     let is_dockers =
         root.join("volumes/metadata.db").is_file() && ["engine-id", "image"].iter().any(|it| root.join(it).exists());
@@ -34,19 +36,48 @@ pub(crate) fn require_usable(root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Refuses to uninstall with the directories of another node: the binary, the units and the settings belong to the whole host.
+pub(crate) fn require_host_roots(roots: &Roots) -> Result<()> {
+    let host = environment::configured_roots()?;
+    for (actual, expected) in [(&roots.root, &host.root), (&roots.run_root, &host.run_root)] {
+        ensure!(
+            real_path(actual) == real_path(expected),
+            "this host's installation uses {}, not {}; nothing was changed. To stop only that node, run `skep system \
+             halt --release` with the same directories. To uninstall the whole host, omit --root, --run-root and \
+             their variables, or set SKEP_ROOT and SKEP_RUN_ROOT in {}",
+            expected.display(),
+            actual.display(),
+            environment::FILE
+        );
+    }
+    Ok(())
+}
+
 /// The mount point in /etc/fstab for which the units would wait.
 fn missing_mount(root: &Path) -> Option<PathBuf> {
     // While a system image is built, its fstab describes another machine.
     if !systemd::is_systemd_running() {
         return None;
     }
-    let (table, real) = (fs::read("/etc/fstab").ok()?, real_path(root));
-    String::from_utf8_lossy(&table)
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'))
-        .filter_map(|line| line.split_ascii_whitespace().nth(1))
-        .map(|field| files::unescape_mount_path(field.as_bytes()))
-        .find(|point| (root.starts_with(point) || real.starts_with(point)) && is_unmounted(&real_path(point)))
+    let real = real_path(root);
+    fstab_mount_points()
+        .into_iter()
+        .filter(|point| [root, &real].iter().any(|root| root.starts_with(point) || is_mountable_entry(point, root)))
+        .find(|point| is_unmounted(&real_path(point)))
+}
+
+fn fstab_mount_points() -> Vec<PathBuf> {
+    let parse = |line: &str| {
+        let mut fields = line.split_ascii_whitespace();
+        let (device, point, kind) = (fields.next()?, fields.next()?, fields.next());
+        let is_mount = !device.starts_with('#') && !matches!(kind, Some("swap" | "ignore"));
+        is_mount.then(|| files::unescape_mount_path(point.as_bytes()))
+    };
+    String::from_utf8_lossy(&fs::read("/etc/fstab").unwrap_or_default()).lines().filter_map(parse).collect()
+}
+
+fn is_mountable_entry(point: &Path, root: &Path) -> bool {
+    MOUNTABLE_ENTRIES.iter().any(|name| point == root.join(name))
 }
 
 /// The devices are compared first, because the mount table is long on a host with many containers.
@@ -120,14 +151,19 @@ fn drop_in_paths() -> impl Iterator<Item = PathBuf> {
 /// systemd does not follow symbolic links in this setting.
 fn drop_in(root: &Path) -> Option<String> {
     let mut paths = BTreeSet::from([root.to_owned(), real_path(root)]);
+    let mut entries = fstab_mount_points();
+    entries.retain(|point| paths.iter().any(|root| is_mountable_entry(point, root)));
+    paths.extend(entries);
     paths.remove(&Roots::default().root);
     let escape = |path: &PathBuf| path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
     let lines: String = paths.iter().map(|path| format!("RequiresMountsFor=\"{}\"\n", escape(path))).collect();
     (!lines.is_empty()).then(|| format!("# Written by each `skep system install`.\n[Unit]\n{lines}"))
 }
 
-/// Resolves the links in the part of the path that exists.
+/// Resolves the links in the part of the path that exists, including a link to a missing directory.
 fn real_path(path: &Path) -> PathBuf {
-    let resolve = |part: &Path| Some(fs::canonicalize(part).ok()?.join(path.strip_prefix(part).ok()?));
+    let follow =
+        |part: &Path| fs::canonicalize(part).ok().or_else(|| Some(part.parent()?.join(fs::read_link(part).ok()?)));
+    let resolve = |part: &Path| Some(follow(part)?.join(path.strip_prefix(part).ok()?));
     path.ancestors().find_map(resolve).as_deref().unwrap_or(path).components().collect()
 }

@@ -17,7 +17,7 @@ const LINK: &str = "data-root";
 impl Roots {
     /// The data root to which the run directory belongs, if that is not this one.
     pub fn conflicting_root(&self) -> Option<PathBuf> {
-        let owner = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_of_started_containers())?;
+        let owner = fs::read_link(self.run_root.join(LINK)).ok().or_else(|| self.root_without_link())?;
         // After a rename of the data root, or its deletion while nothing ran.
         let is_replaced = || {
             matches!(owner.try_exists(), Ok(false)) && self.started_containers().all(|paths| paths.directory.exists())
@@ -34,8 +34,9 @@ impl Roots {
         let (run_root, root, owner) = (self.run_root.display(), self.root.display(), owner.display());
         Err(Error::InvalidConfig(format!(
             "{run_root} belongs to the data root {owner}, and cannot be shared with {root}: use --root {owner}, or \
-             another --run-root. To switch this host to the SKEP_ROOT in /etc/skep/skep.env, run `skep system halt \
-             --release`, which stops all containers, and then `skep system install`"
+             another --run-root. If a systemd drop-in selects that root, set it as SKEP_ROOT in /etc/skep/skep.env. To \
+             switch this host to the SKEP_ROOT in that file, run `skep system halt --release`, \
+             which stops all containers, and then `skep system install`"
         )))
     }
 
@@ -55,7 +56,23 @@ impl Roots {
         }
     }
 
-    /// Version 0.2.0 made no link, but each of its containers names its writable layer, `ROOT/containers/ID/upper`.
+    /// Version 0.2.0 made no link.
+    fn root_without_link(&self) -> Option<PathBuf> {
+        match self.started_containers().next() {
+            Some(_) => self.root_of_started_containers(),
+            None => self.root_of_agent(),
+        }
+    }
+
+    /// An agent keeps `ROOT/swarm.lock` open.
+    fn root_of_agent(&self) -> Option<PathBuf> {
+        let pid: u32 = fs::read_to_string(self.run_root.join("swarm/agent.pid")).ok()?.trim().parse().ok()?;
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+        let mut paths = descriptors.filter_map(|entry| fs::read_link(entry.path()).ok());
+        paths.find(|path| path.ends_with("swarm.lock"))?.parent().map(Path::to_owned)
+    }
+
+    /// Each container names its writable layer, `ROOT/containers/ID/upper`.
     fn root_of_started_containers(&self) -> Option<PathBuf> {
         // Where both roots have containers, the user must still be able to stop them.
         if self.started_containers().any(|paths| paths.directory.exists()) {

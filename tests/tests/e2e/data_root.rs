@@ -76,11 +76,16 @@ fn a_data_root_is_refused_if_it_is_not_mounted_or_is_dockers() {
     .ok();
     assert_refused("which is not mounted");
     assert!(!host.path("/run/my disk/data").exists());
+    host.sh("ln -s 'my disk/data' /run/link").ok();
+    node.skep(&["--root", "/run/link", "ps"]).fails_saying(1, &["which is not mounted"]);
     host.sh("mount --bind /run/disk '/run/my disk'").ok();
+    host.sh(r"printf '/dev/c /run/my\\040disk/%s\n' 'data swap' 'data ignore' 'data/volumes/ xfs' >>/etc/fstab").ok();
+    assert_refused("data/volumes/, which is not mounted");
+    host.sh("mount --mkdir -t tmpfs volumes '/run/my disk/data/volumes'").ok();
     node.skep(&["ps"]).ok();
 
     let container = format!("/run/disk/data/containers/{}", "a".repeat(64));
-    host.sh(&format!("cd /run/disk/data && mkdir {container} && touch engine-id volumes/metadata.db")).ok();
+    host.sh(&format!("cd '/run/my disk/data' && mkdir {container} && touch engine-id volumes/metadata.db")).ok();
     assert_refused("is Docker's data root");
     assert!(host.path(&container).exists());
 }

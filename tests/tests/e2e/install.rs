@@ -77,7 +77,7 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
     }
     assert!(!first.contains("firewall-cmd"), "{first}");
 
-    fs::write(host.path("/etc/skep/skep.env"), "SKEP_LOG=debug\r\n").unwrap();
+    let settings = configure_roots(&host);
     let (second, _) = calls("install");
     assert!(["enable ", "start", "firewall-cmd", "semanage"].iter().all(|word| !second.contains(word)), "{second}");
 
@@ -93,7 +93,29 @@ fn the_host_is_prepared_once_and_the_operators_settings_stay() {
 
     let (removal, _) = calls("uninstall --force");
     assert!(removal.contains("semanage fcontext --delete /usr/local/bin/skep"), "{removal}");
-    assert_eq!(fs::read_to_string(host.path("/etc/skep/skep.env")).unwrap(), "SKEP_LOG=debug\r\n");
+    assert_eq!(fs::read_to_string(host.path("/etc/skep/skep.env")).unwrap(), settings);
+}
+
+/// Makes the node's directories those of the host's installation, and returns the content of skep.env.
+fn configure_roots(host: &Host) -> String {
+    let (root, run_root) = (host.node.root.display(), host.node.run_root.display());
+    let settings = format!("SKEP_ROOT={root}\r\nSKEP_RUN_ROOT={run_root}\r\n");
+    fs::write(host.path("/etc/skep/skep.env"), &settings).unwrap();
+    settings
+}
+
+#[test]
+fn the_installer_fails_beside_an_agent_with_another_data_root() {
+    let lab = Lab::without_images(1).unwrap();
+    let host = Host::new(&lab, 1).unwrap();
+    swarm::init(&host.node);
+    stub_tools(&host, &[], "");
+    // Version 0.2.0 makes no link, and its agent runs this command during `swarm upgrade`.
+    host.sh(&format!(
+        "rm -f $SKEP_RUN_ROOT/data-root; PATH=/run/stubs:$PATH '{}' --root /run/other system install --no-start",
+        skep::binary().unwrap().display()
+    ))
+    .fails_saying(1, &["no service was started", &format!("belongs to the data root {}", host.node.root.display())]);
 }
 
 /// Makes the host look as if systemd ran. The programs in /run/stubs log their calls to /run/calls, and then run `script`.
@@ -134,6 +156,7 @@ fn optional_steps_warn_with_a_remedy_and_a_dead_docker_socket_is_replaced() {
     program::stop_listening(docker).unwrap();
     assert!(!system("install").contains("90-skep-bridge.conf"));
     assert_eq!(host.sh("readlink /run/docker.sock").ok(), "/run/skep/docker.sock");
+    configure_roots(&host);
     system("uninstall --force");
     host.sh("grep '\"no_firewall\": *true' /etc/skep/installed.json").ok();
 }
@@ -239,6 +262,8 @@ fn uninstall_keeps_the_data_and_purge_leaves_nothing() {
     node.skep(&["service", "create", "-d", "--name", "web", "-p", "8080:80", "nginx"]).ok();
     swarm::wait_running(&node, "web", 1);
 
+    node.skep(&["system", "uninstall", "--purge", "--force"]).fails_saying(1, &["installation uses /var/lib/skep"]);
+    configure_roots(&host);
     let refused = node.skep(&["system", "uninstall", "--purge"]);
     assert!(refused.stdout.contains("DELETES") && refused.stdout.contains("volume data"), "{refused}");
     refused.fails_saying(1, &["nothing was changed"]);
