@@ -93,9 +93,10 @@ fn describe_closed_port(ruleset: &Ruleset, flow: &Flow) -> Finding {
 /// operator's rules may be incomplete or temporary.
 fn find_overridden_limits(ruleset: &Ruleset, flows: &[Flow], recorded: &[Rule]) -> Vec<Finding> {
     let of_operator = ruleset.without(recorded);
+    let entries = [of_operator.entries.clone(), of_operator.entries_of_source_zones()].concat();
     let describe = |flow: &Flow| {
         let rule = Some(ruleset.rule_for(flow)).filter(|rule| recorded.contains(rule) && ruleset.has(rule))?;
-        let mut candidates = of_operator.entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
+        let mut candidates = entries.iter().filter(|entry| entry.accepts && entry.names_port(flow.port));
         let limit = candidates.find(|entry| !narrow_flow(&rule.scope, flow, entry).is_empty())?;
         let removal = match rule.firewall {
             Firewall::Firewalld => rule.command().replace("--add-rich-rule", "--remove-rich-rule"),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_common::files::{self, Durability, FileLock};
+use skep_runtime::Roots;
 
 use super::flows::Member;
 use super::plan::{RULES_MAX, plan};
@@ -66,6 +67,13 @@ impl Record {
         let ports = load::<Installation>(INSTALLATION)?.unwrap_or_default().firewall_rules;
         let rules = ports.into_iter().filter_map(OpenPort::into_rule).collect();
         Ok((lock, Self { rules, ceiling: engine.is_in_swarm().then(Vec::new), run_root: None }))
+    }
+
+    /// Whether the rules serve another node on this host, which is still in its swarm.
+    fn is_used_by_other_node(&self, engine: &Engine) -> bool {
+        let run_root = self.run_root.clone().filter(|_| !self.rules.is_empty());
+        let other = run_root.and_then(|run_root| Roots { run_root, ..engine.roots().clone() }.conflicting_root());
+        other.is_some_and(|root| skep_cluster::node::is_joined(&root))
     }
 
     fn save(&self) -> Result<()> {
@@ -133,7 +141,7 @@ pub(super) fn may_change_firewall() -> Result<bool> {
 pub(super) fn reconcile(engine: &Engine, firewalls: &[Firewall], member: &Member) -> Result<bool> {
     let (_lock, mut record) = Record::lock_and_load(engine)?;
     // The node may have left while this waited for the lock.
-    if !engine.is_in_swarm() {
+    if !engine.is_in_swarm() || record.is_used_by_other_node(engine) {
         return Ok(true);
     }
     record.run_root = Some(engine.roots().run_root.clone());

@@ -172,10 +172,31 @@ impl Ruleset {
     /// Whether a rule chooses the sources of the flow's port: it names that port, or admits one of the swarm's nodes.
     pub(super) fn limits_sources(&self, flow: &Flow, all: &[Flow]) -> bool {
         let scope = self.scope_of(flow);
-        self.entries.iter().filter(|entry| entry.accepts && entry.matches_except_source(scope, flow)).any(|entry| {
-            let mut nodes = all.iter().map(|other| other.source).chain([flow.destination.into()]);
-            entry.names_port(flow.port) || nodes.any(|node| entry.source.contains(node))
-        })
+        let is_limit = |entry: &Entry, flows: &[Flow]| {
+            let mut nodes = flows.iter().map(|other| other.source).chain([flow.destination.into()]);
+            entry.accepts
+                && entry.matches_except_source(scope, flow)
+                && (entry.names_port(flow.port) || nodes.any(|node| entry.source.contains(node)))
+        };
+        // A zone for the nodes' addresses on another interface says nothing about this one.
+        let on_interface = Vec::from_iter(all.iter().filter(|other| other.interface == flow.interface).cloned());
+        self.entries.iter().any(|entry| is_limit(entry, all))
+            || self.entries_of_source_zones().iter().any(|entry| is_limit(entry, &on_interface))
+    }
+
+    /// The rules of firewalld's zones that have sources, each as a rule for those sources on all interfaces.
+    pub(super) fn entries_of_source_zones(&self) -> Vec<Entry> {
+        let convert = |entry: &Entry| {
+            let bindings = self.zones.as_ref()?.by_source.iter().filter(|(_, zone)| *zone == entry.scope);
+            let sources = Vec::from_iter(bindings.map(|(subnet, _)| *subnet).filter(|it| entry.source.contains(*it)));
+            (!sources.is_empty()).then(|| Entry {
+                text: format!("{} in zone {}", entry.text, entry.scope),
+                scope: String::new(),
+                source: Addresses::In(sources),
+                ..entry.clone()
+            })
+        };
+        self.entries.iter().filter_map(convert).collect()
     }
 
     pub(super) fn has(&self, rule: &Rule) -> bool {

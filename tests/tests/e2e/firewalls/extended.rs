@@ -150,6 +150,38 @@ fn later_rules_of_the_operator_are_kept_and_reported_if_they_have_no_effect() {
 }
 
 #[test]
+fn a_zone_that_lists_the_nodes_limits_the_sources() {
+    let lab = Lab::new(3).unwrap();
+    let servers = boot(&lab, "");
+    let [first, second] = &servers;
+    let source = format!("source={}", second.node.address);
+    first.sh(&format!("firewall-cmd --zone=trusted --add-{source}")).ok();
+    swarm::init(&second.node);
+    swarm::join(&second.node, &first.node, "worker").ok();
+    assert_eq!(first.sh("firewall-cmd --zone=internal --list-rich-rules").ok(), "");
+
+    first.sh(&format!("skep swarm leave; firewall-cmd --zone=work --change-{source}")).ok();
+    first.sh("firewall-cmd --zone=work --add-port=4789/udp").ok();
+    swarm::init(&first.node);
+    let added = first.sh("skep system check; firewall-cmd --zone=internal --list-rich-rules").ok();
+    assert!(added.contains("7946") && !added.contains("4789"), "{added}");
+    let check = first.sh("firewall-cmd --zone=work --add-port=7946/tcp; skep system check");
+    assert!(check.stdout.contains("in zone work` does not limit 7946/tcp"), "{check}");
+}
+
+#[test]
+fn a_second_node_on_the_host_keeps_the_rules_of_the_first() {
+    let lab = Lab::new(3).unwrap();
+    let servers = boot(&lab, "");
+    swarm::init(&servers[0].node);
+    let before = rules(&servers);
+    let skep = "skep --root /srv/other --run-root /run/other --cgroup-parent /other";
+    let addresses = "--advertise-addr 127.0.0.1:2400 --listen-addr 127.0.0.1:2400 --data-path-port 4790";
+    servers[0].sh(&format!("{skep} swarm init {addresses}; {skep} swarm leave --force")).ok();
+    assert_eq!(rules(&servers), before);
+}
+
+#[test]
 fn an_upgrade_narrows_the_ports_of_version_0_2_0_and_reopens_none() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "--no-firewall");
