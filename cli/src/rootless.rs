@@ -83,9 +83,22 @@ pub(crate) fn check_run_root(command: &Command, roots: &Roots) -> Result<()> {
         (_, Command::System(system::Command::Halt(_))) if roots.conflicting_root().is_some() => Ok(()),
         (Requirement::Root, _) if !geteuid().is_root() => Ok(()),
         _ => data_root::require_usable(&roots.root)
-            .and_then(|()| Ok(roots.check_run_root()?))
+            .and_then(|()| refuse_other_data_root(roots))
             .map_err(|error| to_command_failure(command, error)),
     }
+}
+
+/// The remedy for root stops the host's containers, and does nothing for another user's run directory.
+fn refuse_other_data_root(roots: &Roots) -> Result<()> {
+    if geteuid().is_root() {
+        return Ok(roots.check_run_root()?);
+    }
+    let Some(owner) = roots.conflicting_root() else { return Ok(()) };
+    let (run_root, root, owner) = (roots.run_root.display(), roots.root.display(), owner.display());
+    bail!(
+        "{run_root} belongs to the data root {owner}, and cannot be shared with {root}: use --root {owner}, or \
+         another --run-root (SKEP_RUN_ROOT)"
+    )
 }
 
 /// Enters an unprivileged user's namespaces as root, if the command needs them. The process must be single-threaded,

@@ -26,7 +26,11 @@ pub(super) fn halt_host(node: &Node, args: &Halt) -> Result<i32> {
 }
 
 fn release_data_root(engine: &Engine, has_units: bool) -> Result<()> {
-    ensure!(environment::is_host_root(), "permission denied: --release requires root; use sudo");
+    ensure!(
+        environment::is_host_root(),
+        "permission denied: --release requires root, and stops root's containers. For another rootless data root, \
+         use another --run-root"
+    );
     engine.roots().check_run_root()?;
     engine.cancel_upgrade_rollback()?;
     let mut state = has_units.then(State::lock_and_load).transpose()?;

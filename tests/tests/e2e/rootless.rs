@@ -178,6 +178,18 @@ fn a_user_sees_the_hosts_cgroups_where_they_are_mounted_in_every_life() {
 }
 
 #[test]
+fn a_second_data_root_is_refused_with_a_remedy_that_needs_no_root() {
+    let lab = Lab::shared(1);
+    let me = User::on(&lab, 9);
+    let [root, run_root] = ["home/other", "run/other"].map(|path| me.directory.join(path).display().to_string());
+    me.skep(&["ps"]).ok();
+    let refused = me.skep(&["--root", &root, "ps"]);
+    assert!(refused.stderr.contains("another --run-root") && !refused.stderr.contains("system halt"), "{refused}");
+    me.skep(&["--root", &root, "--run-root", &run_root, "ps"]).ok();
+    me.leave();
+}
+
+#[test]
 fn an_image_is_built_on_for_a_user() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 2);
