@@ -166,10 +166,11 @@ test-vm: deps compiled ## virtual machines by name, or tests in one: make test-v
 fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
 	PROPTEST_CASES=$(or $(CASES),100000) $(RUN_TESTS) --lib -- hostile fuzz_tests no_archive no_bytes tests::properties
 
-check: ## format, lints of Rust and shell, documentation; changes nothing
+check: ## format, lints of Rust, shell and Python, documentation; changes nothing
 	$(CARGO) fmt --all --check
 	@.ci/deps check
 	$(TOOLS) shellcheck $(SCRIPTS)
+	$(TOOLS) pyflakes3 tests/clients
 	clippy-driver --version
 	@$(MAKE) --no-print-directory compiled
 	@{ $(COMPILE) -q --message-format json $(EVERYTHING); $(COMPILE) -q --message-format json --test e2e --test missing_modules; } \

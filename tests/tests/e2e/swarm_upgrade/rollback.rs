@@ -16,7 +16,7 @@ const UNIT_IS_RESTORED: &str = "! grep broken /usr/local/lib/systemd/system/skep
 fn broken_binary(lab: &Lab, fault: &str) -> Vec<u8> {
     let (source, path) =
         (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/swarm_upgrade/broken.c"), lab.directory().join(fault));
-    tool(&["cc", &format!("-DFAULT={fault}"), "-o", path.to_str().unwrap(), source]).unwrap();
+    tool(&["cc", "-Wall", "-Werror", &format!("-DFAULT={fault}"), "-o", path.to_str().unwrap(), source]).unwrap();
     fs::read(path).unwrap()
 }
 
