@@ -33,6 +33,11 @@ impl Engine {
         if firewalls.is_empty() {
             return Ok(Vec::new());
         }
+        // firewalld then also refuses the agent's changes, which is no separate problem.
+        if firewalls.contains(&Firewall::Firewalld) && firewalld::is_in_panic_mode()? {
+            let problem = "firewalld is in panic mode, and drops all packets";
+            return Ok(vec![Finding::new(problem, "firewall-cmd --panic-off")]);
+        }
         let Some(Status { member: Some(member), error, .. }) = Status::load(self) else {
             return Ok(vec![Finding::new(
                 "cannot check the swarm's ports in the firewall: the agent is stopped, locked or an older version",
@@ -48,10 +53,6 @@ impl Engine {
                 "remove that cause; the agent retries",
             )
         }));
-        if firewalls.contains(&Firewall::Firewalld) && firewalld::is_in_panic_mode()? {
-            findings
-                .push(Finding::new("firewalld is in panic mode, and drops all packets", "firewall-cmd --panic-off"));
-        }
         let recorded = record::list_rules()?;
         for firewall in firewalls {
             let ruleset = firewall.read_rules()?;

@@ -98,6 +98,7 @@ fn the_check_prints_commands_that_open_the_ports() {
             if check.code == 1 && check.stdout.contains(problem) { Ok(()) } else { Err(check.to_string()) }
         });
     };
+    servers.iter().for_each(wait_for_health);
     let repair = |server: &Server, problem: &str| {
         expect_problem(server, problem);
         server.sh("skep system check --format '{{.Remedy}}' | sh -e; skep system check").ok();
@@ -129,20 +130,21 @@ fn later_rules_of_the_operator_are_kept_and_reported_if_they_have_no_effect() {
     swarm::init(&first.node);
     swarm::join(&first.node, &second.node, "manager").ok();
     let repair = |server: &Server, change: &str, problem: &str| {
-        wait_for_health(server);
         server.sh(change).ok();
         let check = server.sh("skep system check");
         assert!(check.code == 1 && check.stdout.contains(problem), "{check}");
-        server.sh("skep system check --format '{{.Remedy}}' | sed 's/.*run: //' | sh -e; skep system check").ok();
+        server.sh("skep system check --format '{{.Remedy}}' | sed 's/.*run: //' | sh -e").ok();
+        wait_for_health(server);
     };
     // Neither a final denial nor a further source contradicts skep's rules.
-    second.sh("ufw allow from 192.0.2.1 to any port 7946; ufw deny 4789/udp").ok();
+    second.sh("ufw allow from 192.0.2.1 to any port 7946; ufw deny 4789/udp; skep system check").ok();
     repair(second, &format!("ufw deny from {REMOTE}"), "does not close 2377/tcp");
     repair(second, &format!("ufw allow from {} to any port 7946", first.node.address), "does not limit 7946/tcp");
     let limit = format!("rule family=ipv4 source address={} port port=2377 protocol=tcp accept", second.node.address);
     repair(first, &format!("firewall-cmd --zone=internal --add-rich-rule='{limit}'"), "does not limit 2377/tcp");
     assert!(!servers.iter().any(|server| is_open_to_remote(&lab, server, 2377)));
-    repair(first, "firewall-cmd --panic-on", "panic mode");
+    // Long enough for the agent's next round.
+    repair(first, "firewall-cmd --panic-on; sleep 30", "panic mode");
 
     second.sh(&format!("ufw allow in on eth0 to {} port 2377 proto tcp comment mine", second.node.address)).ok();
     let left = second.sh("skep swarm leave --force; ufw status").ok();
