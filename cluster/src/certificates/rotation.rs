@@ -26,7 +26,6 @@ use crate::api::{
 use crate::env::AgentEnv;
 use crate::error::Error;
 use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer};
-use crate::raft::RaftNode;
 use crate::routes::RouteResolver;
 use crate::store::{Store, View, remove, update};
 
@@ -37,27 +36,21 @@ type Reply<T = RouteKeyResponse> = Result<Response<T>, Status>;
 
 pub(crate) struct KeyRotation {
     driver: Driver,
-    /// Absent where the store is not replicated.
-    raft: Option<Arc<RaftNode>>,
     resolver: Mutex<RouteResolver>,
 }
 
 impl KeyRotation {
     pub(crate) fn new(
         store: Arc<dyn Store>,
-        raft: Option<Arc<RaftNode>>,
         client: Option<Arc<dyn AcmeClient>>,
         proxies: Arc<dyn Proxies>,
         env: AgentEnv,
     ) -> Self {
-        Self { driver: Driver::new(store, client, proxies, env), raft, resolver: Mutex::default() }
+        Self { driver: Driver::new(store, client, proxies, env), resolver: Mutex::default() }
     }
 
     async fn linearizable_view(&self) -> Result<Arc<View>, Error> {
-        if let Some(raft) = &self.raft {
-            raft.read_barrier().await.map_err(|error| store_error(error).mark_safe_to_resend())?;
-        }
-        Ok(self.driver.store.view())
+        self.driver.store.linearizable_view().await.map_err(|error| store_error(error).mark_safe_to_resend())
     }
 
     async fn commit(&self, decide: impl Fn(&View) -> Vec<StoreAction>) -> Reply {

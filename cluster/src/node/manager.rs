@@ -537,8 +537,7 @@ fn start_reconcilers(
         ),
     );
     let acme = parts.outside.machine.acme_client();
-    let route_keys =
-        KeyRotation::new(store.clone(), Some(raft.clone()), acme.clone(), Arc::new(dispatcher.clone()), given());
+    let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), given());
     tasks.spawn(
         "certificate issuer",
         crate::certificates::run(store.clone(), acme, Arc::new(dispatcher.clone()), given(), stop.clone()),

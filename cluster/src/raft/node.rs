@@ -429,6 +429,11 @@ impl RaftNode {
 
 #[async_trait]
 impl Store for RaftNode {
+    async fn linearizable_view(&self) -> Result<Arc<View>, ProposeError> {
+        self.read_barrier().await?;
+        Ok(self.view())
+    }
+
     fn view(&self) -> Arc<View> {
         self.views.borrow().clone()
     }

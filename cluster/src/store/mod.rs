@@ -79,6 +79,11 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// The newest committed state on this manager.
     fn view(&self) -> Arc<View>;
 
+    /// A view with every change that was committed before the call. The default is for stores that are not replicated.
+    async fn linearizable_view(&self) -> Result<Arc<View>, ProposeError> {
+        Ok(self.view())
+    }
+
     /// Signals newly committed views. Readers see the latest view and may miss intermediate ones.
     fn watch(&self) -> watch::Receiver<Arc<View>>;
 

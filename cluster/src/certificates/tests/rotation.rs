@@ -20,7 +20,7 @@ async fn issued(tls: &str) -> (Arc<Fixture>, KeyRotation, impl Fn() -> Request<R
     let swarm = Fixture::new(&[HOST], tls).await;
     swarm.lead(10).await;
     let env = AgentEnv::simulated(swarm.clock.clone(), Arc::new(SeededRng::new(1)));
-    let service = KeyRotation::new(swarm.clone(), None, Some(swarm.clone()), swarm.clone(), env);
+    let service = KeyRotation::new(swarm.clone(), Some(swarm.clone()), swarm.clone(), env);
     let request = RouteKeyRequest { host: HOST.into(), fingerprint: list(&service).await.keys.remove(0).fingerprint };
     (swarm, service, move || Request::new(request.clone()))
 }
