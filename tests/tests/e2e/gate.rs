@@ -81,10 +81,10 @@ fn the_binary_package_selects_the_features_of_the_workspace() {
 
 #[test]
 fn every_virtual_machine_is_in_a_part_of_test_all() {
-    let commands = shell("ARCHES= PART= make --dry-run test-all | grep skep-vm").ok();
+    let commands = shell("ARCHES= PART= make --dry-run test-all | grep /skep-vm").ok();
     let source = fs::read_to_string(format!("{REPOSITORY}/tests/src/bin/vm/machines.rs")).unwrap();
     let (_, list) = source.split_once("fn all()").unwrap();
     let names = list.split("Machine::new(\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     let booted = commands.lines().flat_map(|line| line.split_once("skep-vm\"").unwrap().1.split_whitespace());
-    assert_eq!(names.collect::<BTreeSet<_>>(), booted.collect());
+    assert_eq!(names.chain(["--vagrant"]).collect::<BTreeSet<_>>(), booted.collect());
 }

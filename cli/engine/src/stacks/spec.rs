@@ -655,8 +655,8 @@ mod tests {
         let keys = "pull_policy: never\nnetworks: {default: {gw_priority: 1, priority: 2}}\nvolumes: [\"/a:/a:z\"]";
         let (_, warnings) = asked(keys).unwrap();
         let places = ["4: services.web.pull_policy", "5: services.web.networks.default.gw_priority"];
-        let more = ["5: services.web.networks.default.priority", "6: services.web.volumes"];
-        assert_eq!(warnings.len(), 4, "{warnings:?}");
+        let more = ["5: services.web.networks.default.priority"];
+        assert_eq!(warnings.len(), 3, "`z` is honoured, and needs no warning: {warnings:?}");
         for (words, place) in warnings.iter().zip(places.into_iter().chain(more)) {
             assert!(words.starts_with(&format!("/p/compose.yaml:{place}: ")), "{words}");
         }
