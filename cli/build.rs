@@ -27,8 +27,11 @@ fn checked_out_commit() -> Option<String> {
         let output = Command::new("git").args(["--git-dir=../.git", "rev-parse"]).args(arguments).output().ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    // The reflog grows whenever HEAD moves. Without one, cargo runs this script for every build.
-    println!("cargo:rerun-if-changed={}", rev_parse(&["--git-path", "logs/HEAD"])?);
+    // The reflog grows whenever HEAD moves, but is optional. For a missing path, cargo would rebuild the binary every time.
+    let existing = |name| rev_parse(&["--git-path", name]).filter(|path| Path::new(path).exists());
+    for path in [existing("HEAD"), existing("logs/HEAD").or_else(|| existing("refs/heads"))].into_iter().flatten() {
+        println!("cargo:rerun-if-changed={path}");
+    }
     rev_parse(&["--short=12", "HEAD"])
 }
 
