@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "node.proto",
         "volumes.proto",
         "backups.proto",
+        "releases.proto",
         "routes.proto",
         "certificates.proto",
     ];

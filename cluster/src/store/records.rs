@@ -38,6 +38,8 @@ record_bodies! {
     VolumeData "volume-data",
     OperationDetails "operation-details",
     BackupRole "backup-role",
+    Release "release",
+    ReleaseData "release-data",
 }
 
 fn record_id<T: RecordBody>(key: &str) -> String {

@@ -63,6 +63,7 @@ fn crates_use_only_what_is_below_them() {
         ("cluster/api", &["skep-common", "skep-routes"]),
         ("cluster", &["skep-cluster-api", "skep-common", "skep-routes"]),
         ("cli/compose", &["skep-common", "skep-routes"]),
+        ("cli/client", &["skep-common", "skep-compose"]),
         ("cli/base", &["skep-cluster", "skep-common", "skep-image", "skep-net", "skep-runtime"]),
         ("cli/docker-types", &["skep-base", "skep-cluster", "skep-common", "skep-image"]),
         ("cli/buildkit", &["skep-base", "skep-common", "skep-image", "skep-runtime"]),
@@ -91,6 +92,7 @@ fn crates_use_only_what_is_below_them() {
             "cli",
             &[
                 "skep-api",
+                "skep-client",
                 "skep-common",
                 "skep-compose",
                 "skep-dashboard",

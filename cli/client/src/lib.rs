@@ -1,0 +1,1 @@
+//! Runs skep's swarm commands on a manager over SSH.
