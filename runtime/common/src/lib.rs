@@ -1,35 +1,45 @@
 //! Utilities shared by all of skep's crates.
 //!
 //! Used by all crates; uses none of them. Nothing here knows of containers, networks or swarms as such: it is files,
-//! names, the system's text formats, and docker's rules and words for values.
+//! names, the system's text formats, and docker's rules and words for values. The modules that only a node needs are compiled
+//! for Linux alone, because the client also runs on macOS.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
 pub mod alone;
 mod architecture;
+#[cfg(target_os = "linux")]
 pub mod daemon_json;
+#[cfg(target_os = "linux")]
 pub mod dbus;
 pub mod duration;
 pub mod error;
+#[cfg(target_os = "linux")]
 pub mod files;
 pub mod health;
 pub mod human;
+#[cfg(target_os = "linux")]
 pub mod id_map;
 pub mod keyed_map;
 pub mod limits;
 pub mod mount_point;
 pub mod names;
+#[cfg(target_os = "linux")]
 pub mod overlay;
 pub mod parallel;
 pub mod port;
+#[cfg(target_os = "linux")]
 pub mod procfs;
+#[cfg(target_os = "linux")]
 pub mod resolv_conf;
 pub mod shell_words;
 pub mod signal;
+#[cfg(target_os = "linux")]
 pub mod sockets;
 pub mod subprocess;
 pub mod suggest;
 pub mod template;
+#[cfg(target_os = "linux")]
 pub mod tls;
 
 #[allow(deprecated)]

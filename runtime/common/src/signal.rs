@@ -3,6 +3,10 @@
 /// First and last real-time signal, as glibc and docker count them: the first two of the kernel's are glibc's own.
 const REAL_TIME: (i32, i32) = (34, 64);
 
+/// Linux's signals from 1 to 31. A client on another system must not use its own names and numbers.
+const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN \
+                     TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+
 /// Not a signal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid signal: {0}")]
@@ -39,13 +43,20 @@ pub fn parse(text: &str) -> Result<i32, SignalError> {
         "POLL" => "IO",
         other => other,
     };
-    format!("SIG{alias}").parse::<nix::sys::signal::Signal>().map(|signal| signal as i32).map_err(|_| invalid())
+    NAMES.split(' ').zip(1..).find_map(|(name, number)| (name == alias).then_some(number)).ok_or_else(invalid)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_table_agrees_with_the_system() {
+        for signal in nix::sys::signal::Signal::iterator() {
+            assert_eq!(parse(signal.as_str()), Ok(signal as i32));
+        }
+    }
 
     #[test]
     fn names_and_numbers() {
