@@ -110,9 +110,9 @@ fn normalize_values(mut node: Node, change: Normalizer) -> Result<Node> {
 
 fn normalize_items(node: Node, change: impl Fn(Node) -> Result<Node>) -> Result<Node> {
     let node = to_list(node)?;
-    let Node { value: Value::List(items), place, mark } = node else { return Err(node.type_error("a list")) };
+    let Node { value: Value::List(items), place, mark, origin } = node else { return Err(node.type_error("a list")) };
     let items = items.into_iter().map(change).collect::<Result<_>>()?;
-    Ok(Node { value: Value::List(items), place, mark })
+    Ok(Node { value: Value::List(items), place, mark, origin })
 }
 
 fn normalize_fields(mut node: Node, changes: &[(&str, Normalizer)]) -> Result<Node> {

@@ -102,7 +102,7 @@ impl Config {
             || entries(document, "services").any(|(_, service)| service["image"].is_null());
         if let Some(project) = project {
             remove_derived_values(project, document);
-            pin_environment(project, &context, document, warnings);
+            pin_environment(project, document, warnings);
             add_referenced_inactive_services(project, document)?;
             set_name(document, needs_name.then_some(&project.usual_name));
         } else if needs_name && (context.usual_name.is_some() || document["name"].is_null()) {
@@ -208,7 +208,7 @@ fn remove_derived_values(project: &Project, document: &mut Value) {
 }
 
 /// Keeps the environment of the deploy from changing the stack. Secrets are the exception, because they are never printed.
-fn pin_environment(project: &Project, context: &LoadContext<'_>, document: &mut Value, warnings: &mut Vec<Warning>) {
+fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<Warning>) {
     for (key, service) in entries(document, "services") {
         retain(service, "environment", |name, value| {
             let path = ["services", key, "environment", name];
@@ -217,8 +217,10 @@ fn pin_environment(project: &Project, context: &LoadContext<'_>, document: &mut 
             !value.is_null()
         });
     }
-    for (_, config) in entries(document, "configs").filter(|(_, config)| config["content"].is_null()) {
-        if let Some(text) = config["environment"].as_str().and_then(|name| context.environment.get(name)) {
+    for (key, config) in entries(document, "configs").filter(|(_, config)| config["content"].is_null()) {
+        if let Some(text) =
+            config["environment"].as_str().and_then(|name| project.secret_or_config_variable("configs", key, name))
+        {
             remove(config, "environment");
             config["content"] = escaped(text);
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::load::{Loader, read_env_files};
 use crate::location::{Error, Result};
-use crate::node::{Entry, Map, Node, Value};
+use crate::node::{Entry, Map, Node, Origin, Value};
 use crate::paths::PathBase;
 use crate::{Environment, merge};
 
@@ -84,6 +84,7 @@ impl Loader<'_> {
                 let mut included = self.load_and_merge_files(&key.0, &own, &key.2)?;
                 self.includes.open.pop();
                 own.set_default_build_contexts(&mut included);
+                self.resolve_included_variables(&mut included, &key.2);
                 if let Some(top) = included.as_map_mut() {
                     // A misplaced `x-skep` stays, to be refused.
                     top.0
@@ -95,6 +96,27 @@ impl Loader<'_> {
         };
         self.copied.add_within_limits(included.tree_size(), &one.place)?;
         Ok(included)
+    }
+
+    /// Resolves the variables that an included project refers to by name, and that only its env files set.
+    fn resolve_included_variables(&self, included: &mut Node, environment: &Environment) {
+        let lookup = |name: &str| environment.get(name).filter(|_| !self.project_environment.contains_key(name));
+        let variables = included.entries_mut("services").iter_mut().flat_map(|it| it.value.entries_mut("environment"));
+        for variable in variables.filter(|variable| variable.value.value == Value::Null) {
+            if let Some(text) = lookup(&variable.key) {
+                variable.value.value =
+                    Value::Text(if self.request.is_raw { text.replace('$', "$$") } else { text.clone() });
+            }
+        }
+        for kind in ["secrets", "configs"] {
+            for name in
+                included.entries_mut(kind).iter_mut().filter_map(|it| it.value.as_map_mut()?.get_mut("environment"))
+            {
+                if let Some(text) = name.as_text().and_then(lookup) {
+                    name.origin = Origin::IncludeVariable(text.as_str().into());
+                }
+            }
+        }
     }
 }
 

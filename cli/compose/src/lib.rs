@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Called by the engine, for stacks and for one machine alike. Pure but for the caller's function that reads a file: no kernel,
-//! no network, no environment of its own.
+//! no network, no environment of its own. [`LocalProject`] supplies that function for the files of this machine, and a [`Bundle`] carries
+//! a project to another one.
 //!
 //! Invariants:
 //! - **Everything has a source position**: errors, warnings, and keys that a caller does not support
@@ -14,6 +15,7 @@
 //! - **No key is dropped in silence**: one that the specification does not know is an error.
 //! - Parsing is bounded in depth and size, so a malicious file cannot exhaust resources.
 
+mod bundle;
 mod canonical;
 mod config;
 mod deferred;
@@ -24,6 +26,7 @@ pub mod extensions;
 mod include;
 mod interpolate;
 mod load;
+mod local;
 mod location;
 mod merge;
 pub mod model;
@@ -42,10 +45,12 @@ pub mod values;
 mod yaml;
 
 pub use crate::text::decode;
+pub use bundle::Bundle;
 pub use config::Config;
 #[allow(deprecated)]
 pub use load::complete;
 pub use load::{Loaded, Request, load, load_env_files};
+pub use local::LocalProject;
 pub use location::{Error, Place, Result, Warning};
 #[allow(deprecated)]
 pub use project::is_name;

@@ -11,7 +11,7 @@ use crate::interpolate::Interpolation;
 use crate::location::{Error, Result, Warning};
 use crate::node::{Entry, Map, Node, TreeSize, Value};
 use crate::paths::PathBase;
-use crate::project::{self, Project};
+use crate::project::{self, Project, ServiceFiles};
 use crate::{Environment, canonical, deferred, dotenv, merge, short_syntax, yaml};
 
 /// The file in the project directory that supplies variables for interpolation.
@@ -59,8 +59,16 @@ pub struct Loaded {
 /// # Errors
 /// A file cannot be read or is invalid. The error has its name and line.
 pub fn load(request: &Request<'_>) -> Result<Loaded> {
+    load_project(request, ServiceFiles::Read)
+}
+
+pub(crate) fn load_without_service_files(request: &Request<'_>) -> Result<Loaded> {
+    load_project(request, ServiceFiles::Skip)
+}
+
+fn load_project(request: &Request<'_>, service_files: ServiceFiles<'_>) -> Result<Loaded> {
     let (tree, context, mut warnings) = load_tree(request, request.name.as_deref(), false)?;
-    let project = Project::new(tree, context, &mut warnings)?;
+    let project = Project::new(tree, project::LoadContext { service_files, ..context }, &mut warnings)?;
     Ok(Loaded { project, warnings: without_repetitions(warnings) })
 }
 
@@ -98,7 +106,14 @@ pub(crate) fn load_tree<'a>(
     let include_dependent_values = loader.include_dependent_values;
     Ok((
         tree,
-        project::LoadContext { request, name, usual_name, environment, include_dependent_values },
+        project::LoadContext {
+            request,
+            name,
+            usual_name,
+            environment,
+            include_dependent_values,
+            service_files: ServiceFiles::Read,
+        },
         loader.warnings,
     ))
 }
@@ -111,7 +126,7 @@ pub(crate) fn read_file(request: &Request<'_>, path: &Path) -> Result<String> {
     (request.read)(path).map_err(|failure| file_open_error(path, &failure))
 }
 
-fn file_open_error(path: &Path, failure: &io::Error) -> Error {
+pub(crate) fn file_open_error(path: &Path, failure: &io::Error) -> Error {
     let words = match failure.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
@@ -177,7 +192,7 @@ pub(crate) struct Loader<'a> {
     /// See [`deferred`].
     defers_variables: bool,
     /// Without the variables that includes add.
-    project_environment: Environment,
+    pub(crate) project_environment: Environment,
     include_dependent_values: Vec<crate::Place>,
     pub(crate) warnings: Vec<Warning>,
     pub(crate) includes: Includes,

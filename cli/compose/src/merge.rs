@@ -44,7 +44,7 @@ pub(crate) fn merge_with_override(below: Node, above: Node, path: &[&str]) -> Re
             return Err(Error::at(&place, words));
         }
     };
-    Ok(Node { value, place, mark })
+    Ok(Node { value, place, mark, origin: above.origin })
 }
 
 fn merge_maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {

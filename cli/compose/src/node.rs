@@ -8,6 +8,18 @@ pub(crate) struct Node {
     pub(crate) value: Value,
     pub(crate) place: Place,
     pub(crate) mark: MergeMark,
+    pub(crate) origin: Origin,
+}
+
+/// What is known about a scalar only while its file is loaded, and is needed after the merge.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Origin {
+    #[default]
+    Plain,
+    /// A path that was relative to the file or to the home directory.
+    RelativePath,
+    /// The name of a variable, which has this value in the env file of an `include`.
+    IncludeVariable(Box<str>),
 }
 
 /// How a value is merged with an earlier one.
@@ -125,7 +137,7 @@ impl Map {
 
 impl Node {
     pub(crate) fn new(place: &Place, value: Value) -> Self {
-        Self { value, place: place.clone(), mark: MergeMark::None }
+        Self { value, place: place.clone(), mark: MergeMark::None, origin: Origin::Plain }
     }
 
     pub(crate) fn text(place: &Place, text: impl Into<String>) -> Self {
@@ -174,6 +186,16 @@ impl Node {
     /// The value of a key, if this node is a map.
     pub(crate) fn get(&self, key: &str) -> Option<&Node> {
         self.as_map()?.get(key)
+    }
+
+    /// The value at a path of nested keys.
+    pub(crate) fn at_key_path(&self, path: &[&str]) -> Option<&Node> {
+        path.iter().try_fold(self, |node, key| node.get(key))
+    }
+
+    /// The entries of the map at a key; none if there is no such map.
+    pub(crate) fn entries_mut(&mut self, key: &str) -> &mut [Entry] {
+        self.as_map_mut().and_then(|map| map.get_mut(key)?.as_map_mut()).map_or(&mut [], |map| &mut map.0)
     }
 
     /// The string at a key, or an empty string.

@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use crate::deferred::starts_with_variable;
-use crate::node::{Node, Value};
+use crate::node::{Node, Origin, Value};
 
 /// The directory that relative paths are resolved against, and the home directory for `~`.
 #[derive(Debug, Clone)]
@@ -103,6 +103,9 @@ impl PathBase {
         if let Value::Text(text) = &mut node.value
             && !text.is_empty()
         {
+            if !text.starts_with('/') {
+                node.origin = Origin::RelativePath;
+            }
             *text = self.resolve(text);
         }
     }
@@ -113,9 +116,7 @@ fn field<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Node> {
 }
 
 fn for_each_in_section(document: &mut Node, section: &str, change: impl Fn(&mut Node)) {
-    if let Some(map) = field(document, section).and_then(Node::as_map_mut) {
-        map.0.iter_mut().for_each(|entry| change(&mut entry.value));
-    }
+    document.entries_mut(section).iter_mut().for_each(|entry| change(&mut entry.value));
 }
 
 fn for_each_item(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use crate::bundle::ResolvedService;
 use crate::location::{Error, Place, Result, Warning};
 use crate::model::{Blob, Condition, Dependency, Model, Network, Service, Volume};
-use crate::node::Node;
+use crate::node::{Node, Origin};
 use crate::{Environment, ImagePolicy, Request, dotenv, load, order, output, read};
 
 /// The network of services that name none.
@@ -37,8 +38,10 @@ pub struct Project {
     pub secrets: BTreeMap<String, Blob>,
     /// Configs.
     pub configs: BTreeMap<String, Blob>,
-    environment: Environment,
-    tree: Node,
+    pub(crate) environment: Environment,
+    pub(crate) tree: Node,
+    /// The contents of secrets and configs, if the project was loaded on another machine.
+    pub(crate) bundled_contents: Option<BTreeMap<String, Vec<u8>>>,
     /// The position of each service in `tree`, whose maps are searched linearly.
     positions: BTreeMap<String, usize>,
     /// The files were loaded without interpolation.
@@ -66,6 +69,16 @@ pub(crate) struct LoadContext<'a> {
     pub(crate) environment: Environment,
     /// The values that were not interpolated, and need a variable from the env file of an `include`.
     pub(crate) include_dependent_values: Vec<Place>,
+    pub(crate) service_files: ServiceFiles<'a>,
+}
+
+/// What to do with the `env_file` and `label_file` of services.
+#[derive(Clone, Copy)]
+pub(crate) enum ServiceFiles<'a> {
+    Read,
+    Skip,
+    /// Another machine has read them for these services, which are the enabled ones.
+    Resolved(&'a BTreeMap<String, ResolvedService>),
 }
 
 impl LoadContext<'_> {
@@ -95,6 +108,7 @@ impl Project {
         let is_active = |name: &String, service: &Service| {
             service.profiles.is_empty()
                 || named.contains(name)
+                || matches!(context.service_files, ServiceFiles::Resolved(enabled) if enabled.contains_key(name))
                 || service.profiles.iter().any(|it| context.enables_profile(it))
         };
         let (services, inactive) = services.into_iter().partition(|(name, service)| is_active(name, service));
@@ -113,6 +127,7 @@ impl Project {
             environment,
             positions: service_entries(&tree).iter().map(|entry| entry.key.clone()).zip(0..).collect(),
             tree,
+            bundled_contents: None,
             is_raw: request.is_raw,
         };
         let words = "models are not supported: run one as a service";
@@ -122,7 +137,7 @@ impl Project {
         if let Some((name, _)) = project.services.iter().find(|(_, service)| !service.models.is_empty()) {
             return Err(project.key_error(&["services", name, "models"], words));
         }
-        project.apply_service_defaults(request, warnings)?;
+        project.apply_service_defaults(&context, warnings)?;
         project.assign_default_resource_names();
         project.validate_services_and_dependencies(warnings)?;
         Ok(project)
@@ -218,17 +233,26 @@ impl Project {
     /// Where a secret or a config comes from. `kind` is `secrets` or `configs`.
     ///
     /// # Errors
-    /// It has no source, or names an unset variable.
+    /// It has no source, or names an unset variable, or the project is from another machine: see [`Self::bundled_content`].
     pub fn secret_or_config_source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
         match (blob, &blob.environment) {
             (Blob { external: true, .. }, _) => Ok(Source::External),
+            _ if self.bundled_contents.is_some() => Err(self.key_error(&[kind, key], "its source is on the client")),
             (Blob { file: Some(file), .. }, _) => Ok(Source::File(PathBuf::from(file))),
             (Blob { content: Some(text), .. }, _) => Ok(Source::Text(text.clone())),
-            (_, Some(name)) => match self.environment.get(name) {
-                Some(value) => Ok(Source::Text(value.clone())),
+            (_, Some(name)) => match self.secret_or_config_variable(kind, key, name) {
+                Some(value) => Ok(Source::Text(value.to_owned())),
                 None => Err(self.key_error(&[kind, key], format!("environment variable {name:?} is not set"))),
             },
             _ => Err(self.key_error(&[kind, key], "one of file, environment, content or external must be set")),
+        }
+    }
+
+    /// The value of the variable `name`, for the file that defines a secret or config.
+    pub(crate) fn secret_or_config_variable(&self, kind: &str, key: &str, name: &str) -> Option<&str> {
+        match self.tree.at_key_path(&[kind, key, "environment"]).map(|node| &node.origin) {
+            Some(Origin::IncludeVariable(value)) => Some(value),
+            _ => self.environment.get(name).map(String::as_str),
         }
     }
 
@@ -268,7 +292,7 @@ impl Project {
         all.map(|(name, service)| (name.as_str(), service.depends_on.keys().map(String::as_str).collect())).collect()
     }
 
-    fn apply_service_defaults(&mut self, request: &Request<'_>, warnings: &mut Vec<Warning>) -> Result<()> {
+    fn apply_service_defaults(&mut self, context: &LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<()> {
         let mut uses_default = false;
         for (name, service) in &mut self.services {
             add_implicit_dependencies(service);
@@ -276,8 +300,17 @@ impl Project {
                 service.networks.insert(DEFAULT_NETWORK.to_owned(), None);
             }
             uses_default |= service.networks.contains_key(DEFAULT_NETWORK);
-            resolve_service_variables(service, &self.environment, request, warnings)
-                .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?;
+            match context.service_files {
+                ServiceFiles::Read => resolve_service_variables(service, &self.environment, context.request, warnings)
+                    .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?,
+                ServiceFiles::Skip => {}
+                ServiceFiles::Resolved(all) => {
+                    let missing = || Error::new(format!("the client did not send the variables of service {name}"));
+                    let resolved = all.get(name).ok_or_else(missing)?.clone();
+                    (service.environment, service.labels) = (resolved.environment, resolved.labels);
+                    (service.env_file, service.label_file) = (Vec::new(), Vec::new());
+                }
+            }
             if service.pull_policy.as_deref() == Some("if_not_present") {
                 service.pull_policy = Some("missing".to_owned());
             }

@@ -166,7 +166,7 @@ impl<'a> YamlReader<'a> {
             Event::MappingStart(anchor, tag) => (anchor, tag, Value::Map(self.read_map(depth + 1)?)),
             _ => return Err(Error::at(&place, "yaml: a value is missing")),
         };
-        let node = Node { value, place, mark: merge_mark_of_tag(tag.as_deref()) };
+        let node = Node { mark: merge_mark_of_tag(tag.as_deref()), ..Node::new(&place, value) };
         if anchor > 0 {
             self.anchors.insert(anchor, node.clone());
         }

@@ -253,6 +253,10 @@ pub(crate) fn read_secret_or_config_contents(project: &Project, kind: &str) -> R
     let blobs = if kind == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();
     for (key, blob) in blobs {
+        if let Some(bytes) = project.bundled_content(kind, key).filter(|_| !blob.external) {
+            contents.insert(key.clone(), Data(bytes.to_vec()));
+            continue;
+        }
         let data = match project.secret_or_config_source(kind, key, blob).map_err(invalid_project_error)? {
             Source::External => continue,
             Source::Text(text) => text.into_bytes(),

@@ -1,0 +1,164 @@
+//! Loads a project from the files of this machine. No other module of the crate reads the disk or the standard input.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::node::BYTES_MAX;
+use crate::{Bundle, Config, Environment, Error, Loaded, Request, Result, decode};
+
+/// The file name that selects the standard input.
+const STDIN: &str = "-";
+
+/// What a command line says about a project. Relative paths start at the working directory.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct LocalProject {
+    /// The Compose files; `-` is the standard input.
+    pub files: Vec<PathBuf>,
+    /// The project directory. Defaults to that of the first file.
+    pub directory: Option<PathBuf>,
+    /// The name of the project or stack.
+    pub name: Option<String>,
+    /// Env files to read instead of `.env`.
+    pub env_files: Vec<PathBuf>,
+    /// Enabled profiles.
+    pub profiles: Vec<String>,
+    /// Services to enable regardless of their profiles.
+    pub services: Vec<String>,
+    /// Skips interpolation.
+    pub is_raw: bool,
+    /// The caller's variables.
+    pub environment: Environment,
+}
+
+impl LocalProject {
+    /// The project of a `stack` command, from `--compose-file`, `--env-file` and `--profile`.
+    ///
+    /// # Errors
+    /// No file is named.
+    pub fn for_stack(
+        name: Option<&str>,
+        files: &[String],
+        env_files: &[String],
+        profiles: &[String],
+        environment: Environment,
+    ) -> Result<Self> {
+        if files.is_empty() {
+            return Err(Error::new("Please specify a Compose file (with --compose-file)"));
+        }
+        Ok(Self {
+            name: name.map(str::to_owned),
+            files: files.iter().map(PathBuf::from).collect(),
+            env_files: env_files.iter().map(PathBuf::from).collect(),
+            profiles: profiles.to_vec(),
+            environment,
+            ..Self::default()
+        })
+    }
+
+    /// Loads the project. The caller prints the warnings.
+    ///
+    /// # Errors
+    /// A file cannot be read or is invalid.
+    pub fn load(&self) -> Result<Loaded> {
+        let mut loaded = self.with_request(crate::load)?;
+        // `compose ls` may run in another directory.
+        for file in loaded.project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
+            *file = absolute(file)?;
+        }
+        Ok(loaded)
+    }
+
+    /// Loads the project without reading `env_file` and `label_file`, for a command that creates no container.
+    ///
+    /// # Errors
+    /// As [`Self::load`].
+    pub fn load_without_service_files(&self) -> Result<Loaded> {
+        self.with_request(crate::load::load_without_service_files)
+    }
+
+    /// Loads the project as one document, with [`Config::for_stack`] or [`Config::for_compose`].
+    ///
+    /// # Errors
+    /// As [`Self::load`].
+    pub fn load_config(&self, load: fn(&Request<'_>) -> Result<Config>) -> Result<Config> {
+        self.with_request(load)
+    }
+
+    /// Loads the project, and packs it for another machine. Both results have the warnings.
+    ///
+    /// # Errors
+    /// As [`Self::load`] and [`Bundle::new`]; a bind mount has a relative source.
+    pub fn load_bundle(&self) -> Result<(Loaded, Bundle)> {
+        let mut loaded = self.load()?;
+        crate::bundle::check_bind_sources(&mut loaded)?;
+        let bundle = Bundle::new(&loaded, &read_bytes)?;
+        Ok((loaded, bundle))
+    }
+
+    /// Adds the variables of the env files to [`Self::environment`].
+    ///
+    /// # Errors
+    /// As [`crate::load_env_files`].
+    pub fn read_env_files(&mut self) -> Result<()> {
+        let (directory, env_files) = (self.project_directory()?, self.absolute_env_files()?);
+        crate::load_env_files(&mut self.environment, &directory, &env_files, &read_text)
+    }
+
+    fn absolute_env_files(&self) -> Result<Vec<PathBuf>> {
+        self.env_files.iter().map(|file| absolute(file)).collect()
+    }
+
+    fn project_directory(&self) -> Result<PathBuf> {
+        let beside = self.files.first().and_then(|file| file.parent());
+        let directory = self.directory.as_deref().or(beside).filter(|directory| !directory.as_os_str().is_empty());
+        let directory = absolute(directory.unwrap_or(Path::new(".")))?;
+        // The project is named after its directory, so `..` must be resolved.
+        Ok(match directory.file_name() {
+            Some(_) => directory,
+            None => fs::canonicalize(&directory).unwrap_or(directory),
+        })
+    }
+
+    fn with_request<T>(&self, load: fn(&Request<'_>) -> Result<T>) -> Result<T> {
+        // The standard input can be read only once.
+        let input = match self.files.iter().any(|file| file == Path::new(STDIN)) {
+            true => read_bounded(io::stdin())
+                .map_err(|error| Error::new(format!("cannot read the standard input: {error}")))?,
+            false => Vec::new(),
+        };
+        let read = |path: &Path| if path == Path::new(STDIN) { Ok(decode(&input)) } else { read_text(path) };
+        load(&Request {
+            files: self.files.clone(),
+            directory: self.project_directory()?,
+            name: self.name.clone(),
+            environment: self.environment.clone(),
+            env_files: self.absolute_env_files()?,
+            profiles: self.profiles.clone(),
+            services: self.services.clone(),
+            is_raw: self.is_raw,
+            read: &read,
+        })
+    }
+}
+
+fn absolute(path: &Path) -> Result<PathBuf> {
+    std::path::absolute(path).map_err(|error| Error::new(format!("cannot resolve the path {path:?}: {error}")))
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    Ok(decode(&read_bytes(path)?))
+}
+
+fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+    read_bounded(File::open(path)?)
+}
+
+fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match source.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? {
+        0..=BYTES_MAX => Ok(bytes),
+        _ => Err(io::Error::other(format!("it is larger than {} MiB", BYTES_MAX >> 20))),
+    }
+}
