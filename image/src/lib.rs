@@ -54,7 +54,7 @@ pub use environment::Environment;
 #[allow(deprecated)]
 pub use export::manifest_of;
 pub use export::{ManifestSummary, export_manifest_summary};
-pub use load::{LayoutDirectory, LoadError, Loaded, load};
+pub use load::{IncomingImage, LayoutDirectory, LoadError, Loaded, load};
 pub use manifest::{LAYERS_MAX, ManifestError};
 #[allow(deprecated)]
 pub use peer_source::made_for;
@@ -64,7 +64,9 @@ pub use peer_source::own_images;
 pub use peer_source::pin;
 #[allow(deprecated)]
 pub use peer_source::shared_blob;
-pub use peer_source::{OwnImage, image_platforms, list_local_only_images, open_blob_for_peer, pin_tag_to_digest};
+pub use peer_source::{
+    OwnImage, image_platforms, list_local_only_images, open_blob_for_peer, pin_image_to_digest, pin_tag_to_digest,
+};
 pub use platform::Platform;
 pub use policy::{PolicyError, PolicyFiles};
 pub use pull::{
@@ -84,7 +86,7 @@ pub use registry::{
     Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, http_client,
     install_crypto_provider, resolve_blocking, resolve_host_name, tls_client,
 };
-pub use save::{SaveError, SavedImage, save};
+pub use save::{SaveError, SavedImage, save, save_without_layers};
 pub use search::search;
 #[allow(deprecated)]
 pub use store::Edition;

@@ -122,16 +122,25 @@ fn repo_digest_for(image: &Image, tag: &Reference) -> Option<Digest> {
 /// # Errors
 /// If the store cannot be read or written, or the archive of a layer is missing.
 pub fn pin_tag_to_digest(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, StoreError> {
-    let tag = name.without_digest();
-    let Some(id) = store.lookup_image_id(&tag)? else { return Ok(None) };
+    store.lookup_image_id(&name.without_digest())?.map(|id| pin_image_to_digest(store, &id, name)).transpose()
+}
+
+/// As [`pin_tag_to_digest`], for the image with this ID, whichever image has the tag by now.
+///
+/// # Errors
+/// As [`pin_tag_to_digest`], or there is no such image.
+pub fn pin_image_to_digest(store: &ImageStore, id: &ImageId, name: &Reference) -> Result<Reference, StoreError> {
+    let (id, tag) = (*id, name.without_digest());
     let image = store.image(&id)?;
     if let Some(digest) = repo_digest_for(&image, &tag) {
-        return Ok(Some(tag.with_digest(digest)));
+        return Ok(tag.with_digest(digest));
     }
     let work = store.create_work_dir()?;
-    let archives = store.layer_archives(&image);
-    store.protect_from_gc(&work, &GcRoots { images: [id].into(), blobs: archives, ..GcRoots::default() })?;
+    let mut held = GcRoots { images: [id].into(), blobs: store.layer_archives(&image), ..GcRoots::default() };
+    store.protect_from_gc(&work, &held)?;
     let portable = ExportManifest::for_image(store, &image)?;
+    held.blobs.insert(portable.digest);
+    store.protect_from_gc(&work, &held)?;
     store.put_blob_if_missing(&work, &portable.digest, &portable.bytes, true)?;
     let layers = portable.layers.iter().map(|layer| layer.digest);
     let pinned = tag.with_digest_only(portable.digest);
@@ -143,7 +152,7 @@ pub fn pin_tag_to_digest(store: &ImageStore, name: &Reference) -> Result<Option<
         ..ImageRecord::default()
     };
     store.commit_image(&id, record, &[pinned])?;
-    Ok(Some(tag.with_digest(portable.digest)))
+    Ok(tag.with_digest(portable.digest))
 }
 
 #[doc(hidden)]

@@ -82,12 +82,28 @@ impl SavedImage {
 /// # Errors
 /// See [`SaveError`]. After an error, the output is not a valid archive.
 pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Result<(), SaveError> {
+    save_without_layers(store, images, &[], output)
+}
+
+/// As [`save`], but leaves out the blobs of the layers with these diff IDs, for a receiver that has them.
+///
+/// # Errors
+/// As [`save`].
+pub fn save_without_layers(
+    store: &ImageStore,
+    images: &[SavedImage],
+    omitted: &[Digest],
+    output: impl Write,
+) -> Result<(), SaveError> {
     let work = store.create_work_dir()?;
     let blobs = images.iter().flat_map(|saved| store.layer_archives(&saved.image)).collect();
     store.protect_from_gc(&work, &GcRoots { blobs, ..GcRoots::default() })?;
     let mut contents: BTreeMap<crate::ImageId, (ExportManifest, Vec<Reference>)> = BTreeMap::new();
+    let mut omitted_blobs = BTreeSet::new();
     for SavedImage { image, names, .. } in images {
         let portable = ExportManifest::for_image(store, image)?;
+        let layers = image.layers.iter().zip(&portable.layers);
+        omitted_blobs.extend(layers.filter(|(layer, _)| omitted.contains(&layer.diff_id)).map(|(_, blob)| blob.digest));
         let (_, known) = contents.entry(image.id).or_insert((portable, Vec::new()));
         known.extend(names.iter().cloned());
         known.sort();
@@ -98,6 +114,7 @@ pub fn save(store: &ImageStore, images: &[SavedImage], output: impl Write) -> Re
         blobs.insert(portable.digest, Some(&portable.bytes));
         blobs.extend(portable.layers.iter().chain([&portable.config]).map(|blob| (blob.digest, None)));
     }
+    blobs.retain(|digest, _| !omitted_blobs.contains(digest));
     let mut archive = TarWriter { output };
     archive.write_directory("blobs/")?;
     let algorithms: BTreeSet<&str> = blobs.keys().map(Digest::algorithm).collect();

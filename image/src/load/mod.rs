@@ -14,9 +14,11 @@
 mod contents;
 mod directory;
 mod error;
+mod incoming;
 
 pub use directory::LayoutDirectory;
 pub use error::LoadError;
+pub use incoming::IncomingImage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, Read};

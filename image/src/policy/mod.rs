@@ -52,6 +52,14 @@ impl PolicyFiles {
         PolicyFiles { policy: environment.policy_file.clone(), directories }
     }
 
+    /// Whether images of this name must be signed.
+    ///
+    /// # Errors
+    /// The policy rejects the name regardless of signatures, or cannot be evaluated.
+    pub fn requires_signature(&self, reference: &Reference) -> Result<bool, PolicyError> {
+        Ok(self.required_signatures(reference)?.is_some())
+    }
+
     /// The signatures that an image requires, if any. Fails if the image is rejected regardless of signatures.
     pub(crate) fn required_signatures(&self, reference: &Reference) -> Result<Option<Demands>, PolicyError> {
         let Some((path, text)) = self.read_policy()? else { return Ok(None) };
