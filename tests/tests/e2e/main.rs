@@ -104,4 +104,5 @@ mod volume_backups;
 mod volume_identity;
 mod volume_moves;
 mod volumes;
+mod waits;
 mod watchers;

@@ -1,0 +1,94 @@
+//! A command that waits for services always ends, and names the cause.
+
+use std::fs;
+
+use skep_tests::{Finished, Lab, Node, swarm};
+
+const CRASH: &str = "seq 30 | sed 's/.*/line-&-/'; exit 7";
+
+fn skep(node: &Node, line: &str) -> Finished {
+    node.skep(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn create(node: &Node, flags: &str, script: &str) -> Finished {
+    let line = format!("service create --init --restart-delay 100ms --update-monitor 3s {flags} busybox sh -c");
+    node.skep(&line.split(' ').chain([script]).collect::<Vec<_>>())
+}
+
+fn deploy(lab: &Lab, flags: &str, text: &str) -> Finished {
+    let file = lab.directory().join("stack.yaml");
+    fs::write(&file, text).unwrap();
+    skep(lab.node(1), &format!("stack deploy -c {} {flags}", file.display()))
+}
+
+#[test]
+fn a_service_that_cannot_converge_ends_the_wait_with_its_cause_and_log() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let failed = create(node, "--name once --mode replicated-job --restart-condition none", CRASH);
+    assert!(!failed.stderr.contains("line-10-"), "{}", failed.stderr);
+    failed.fails_saying(1, &["service once: the job failed", "non-zero exit (7)", "line-11-", "line-30-"]);
+    create(node, "--name app --after once=completed", "sleep 1000")
+        .fails_saying(1, &["service app", "once has failed"]);
+
+    create(node, "--name crash --progress-timeout 1s", CRASH)
+        .fails_saying(1, &["no progress for 1s: service crash", "non-zero exit (7)", "line-30-"]);
+    skep(node, "service rm crash").ok();
+    let stalled = create(node, "--name big --progress-timeout 1s --reserve-memory 9000G", "true");
+    assert!(stalled.stdout.contains("waiting: no suitable node"), "{}", stalled.stdout);
+    stalled.fails_saying(1, &["service big: no suitable node"]);
+    for command in ["scale --timeout 1s big=2", "update -d --timeout 1s --env-add A=1 big", "rollback --timeout 1s big"]
+    {
+        skep(node, &format!("service {command}")).fails_saying(1, &["timed out after 1s: service big"]);
+    }
+    create(node, "--name slow --mode replicated-job --progress-timeout 1s", "sleep 4").ok();
+}
+
+#[test]
+fn a_route_that_every_task_refuses_fails_the_wait() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    skep(node, "swarm update --proxy on").ok();
+    // It starts slowly, and the routed server listens only on the address of its host name.
+    let servers = "sleep 6; httpd -p 127.0.0.1:81; exec httpd -f -p $(hostname -i | cut -d' ' -f1):80";
+    let created = create(node, "--name web --route a.localhost:80", servers);
+    assert!(!created.stderr.contains("cannot check"), "{}", created.stderr);
+    assert!(created.ok().ends_with("converged"));
+    for (port, remedy) in [(82, "check the port"), (81, "only on the loopback address")] {
+        let refused = skep(node, &format!("service update --progress-timeout 2s --route-add b.localhost:{port} web"));
+        assert!(!refused.stdout.contains("converged"), "{}", refused.stdout);
+        refused
+            .fails_saying(1, &[&format!("service web: route b.localhost: connection refused on port {port}"), remedy]);
+    }
+    let file = "services: {web: {image: nginx, x-skep: {routes: ['c.localhost:8080']}, deploy: {update_config: {monitor: 1s}}}}";
+    deploy(&lab, "--progress-timeout 2s s", file)
+        .fails_saying(1, &["service s_web", "connection refused on port 8080"]);
+}
+
+#[test]
+fn a_release_that_cannot_converge_ends_the_wait_and_reports_each_service() {
+    let lab = Lab::new(1).unwrap();
+    swarm::init(lab.node(1));
+    let file = |script: &str| {
+        format!(
+            r#"services:
+  migrate: {{image: busybox, init: true, command: [sh, -c, "{script}"], deploy: {{restart_policy: {{delay: 100ms}}, mode: replicated-job}}}}
+  app:
+    image: busybox
+    init: true
+    command: sleep 1000
+    environment: {{SCHEMA: "{script}"}}
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+    deploy: {{update_config: {{monitor: 500ms}}}}"#
+        )
+    };
+    // The rollback of a first release removes the task, but not before its log is read.
+    deploy(&lab, "--atomic --progress-timeout 1s s", &file(CRASH))
+        .fails_saying(1, &["release 1 failed: service s_migrate", "non-zero exit (7)", "line-30-", "Removed: "]);
+    let good = deploy(&lab, "--timeout 5m s", &file("true")).ok();
+    assert!(good.contains("s_app: converged") && good.ends_with("Release 2 succeeded."), "{good}");
+    deploy(&lab, "--timeout 2s s", &file("sleep 1000"))
+        .fails_saying(1, &["service s_migrate", "Not changed: s_app", "The last good release is 2"]);
+}
