@@ -87,6 +87,7 @@ mod servers;
 mod serving;
 mod settings;
 mod space;
+mod stack_history;
 mod stacks;
 mod strange_clients;
 mod subnets;

@@ -1,0 +1,182 @@
+//! `stack history`, `stack diff`, `stack rollback` and `stack rm --volumes`.
+
+use std::fs;
+use std::time::Duration;
+
+use skep_tests::api::finish;
+use skep_tests::{Finished, Lab, Node, swarm, wait_until};
+
+/// The keys of a service that stops and converges quickly.
+const SLEEPER: &str = "command: sleep 1000, stop_signal: SIGKILL, deploy: {update_config: {monitor: 200ms}}";
+
+fn new_swarm(nodes: u8) -> Lab {
+    let lab = Lab::new(nodes).unwrap();
+    swarm::form(&lab, 1);
+    lab
+}
+
+#[track_caller]
+fn run(node: &Node, line: &str) -> Finished {
+    node.skep(&Vec::from_iter(line.split(' ')))
+}
+
+/// Runs a `stack` subcommand for the stack `s` with this file.
+#[track_caller]
+fn with_file(lab: &Lab, line: &str, text: &str) -> Finished {
+    let file = lab.directory().join("stack.yaml");
+    fs::write(&file, text).unwrap();
+    finish(lab.node(1).command(&["stack"]).args(line.split(' ')).arg("-c").arg(file).arg("s").env("SUDO_USER", "ada"))
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is not in:\n{text}");
+    }
+}
+
+fn shop(version: u8, more: &str) -> String {
+    format!(
+        "services:
+  migrate:
+    image: busybox
+    command: [sh, -c, 'printf {version} >>/log/runs; test ! -e /log/broken']
+    volumes: ['log:/log']
+    deploy: {{mode: replicated-job, restart_policy: {{condition: none}}}}
+  web: {{image: busybox, {SLEEPER}, environment: [V={version}], secrets: [key], configs: [page],
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}
+  {more}
+volumes: {{log: {{}}}}
+secrets: {{key: {{content: hunter{version}}}}}
+configs: {{page: {{content: page{version}}}}}"
+    )
+}
+
+#[test]
+fn a_rollback_restores_services_and_configs_but_runs_no_job_and_keeps_secrets() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let files = || run(node, "service exec s_web cat /page /run/secrets/key").ok();
+    let in_volume = |command: &str| run(node, &format!("run --rm -v s_log:/log busybox {command}")).ok();
+    let first = shop(1, "old: {image: busybox, scale: 0}");
+    run(node, "stack history s").fails_saying(1, &["has no releases"]);
+    with_file(&lab, "deploy --atomic -m first", &first).ok();
+    run(node, "stack rollback s").fails_saying(1, &["no good release that differs"]);
+    with_file(&lab, "deploy --atomic --prune", &shop(2, "new: {image: busybox, scale: 0}")).ok();
+    assert_eq!(files(), "page2hunter2");
+
+    let diff = run(node, "stack diff s 1").ok();
+    assert_has(&diff, &["+ Data: page2", "+ Version: 2", "- service s_old", "+ service s_new", "Env: V=2"]);
+    assert!(!diff.contains("hunter"), "{diff}");
+    run(node, "stack rollback --to 9 s").fails_saying(1, &["no release 9"]);
+    assert_has(&run(node, "stack rollback --plan s").ok(), &["to release 1", "+ Data: page1"]);
+    run(node, "stack rollback s").ok();
+    assert_eq!([files(), in_volume("cat /log/runs")], ["page1hunter2", "12"]);
+    run(node, "stack rollback --to 1 --with-secrets s").ok();
+    assert_eq!(files(), "page1hunter1");
+    assert_has(&with_file(&lab, "plan --prune", &first).ok(), &["Nothing changes"]);
+    let history = run(node, "stack history --format {{.Number}}/{{.Result}}/{{.Modified}}/{{.Description}} s").ok();
+    assert_eq!(history, "4/succeeded//Rollback to 1\n3/succeeded//Rollback to 1\n2/succeeded//\n1/succeeded//first");
+    run(node, "service update -d --label-add a=b s_web").ok();
+    let table = run(node, "stack history s");
+    assert_has(&table.stderr, &["Changed by hand since the last release: s_web"]);
+    assert_has(&table.ok(), &["ada", "busybox:latest"]);
+
+    in_volume("touch /log/broken");
+    with_file(&lab, "deploy --fail-on-rollback", &shop(3, "")).fails_saying(1, &["s_migrate"]);
+    assert_eq!(files(), "page1hunter1");
+    in_volume("rm /log/broken");
+    with_file(&lab, "deploy --fail-on-rollback", &shop(3, "")).ok();
+    assert_eq!([files(), in_volume("cat /log/runs")], ["page3hunter3", "1233"]);
+    run(node, "stack rollback --run-jobs s").ok();
+    assert_eq!(in_volume("cat /log/runs"), "12331");
+
+    in_volume("touch /log/broken");
+    with_file(&lab, "deploy --atomic", &shop(4, "")).fails(1);
+    assert_has(&run(node, "stack rollback --plan s").ok(), &["to release 7", "Nothing changes"]);
+    run(node, "stack rm s").ok();
+    run(node, "stack history s").fails(1);
+}
+
+#[test]
+fn local_images_survive_prunes_for_a_rollback_to_the_state_before_the_first_release() {
+    let lab = new_swarm(2);
+    let node = lab.node(1);
+    let build = |version: u8| {
+        run(node, &format!("run --name builder busybox touch /v{version}")).ok();
+        let id = run(node, "commit builder app").ok();
+        run(node, "rm builder").ok();
+        id
+    };
+    build(1);
+    let flags = "--label com.docker.stack.namespace=s --mode global --stop-signal KILL --update-monitor 200ms";
+    run(node, &format!("service create --name s_web {flags} app sleep 1000")).ok();
+    let file =
+        format!("services: {{web: {{image: app, {}}}}}", SLEEPER.replace("deploy: {", "deploy: {mode: global, "));
+    let ids = [2, 3, 4].map(|version| {
+        let id = build(version);
+        with_file(&lab, "deploy --atomic", &file).ok();
+        id
+    });
+    run(node, "system prune -af --all-nodes").ok();
+    for node in &lab.nodes {
+        let pruned = run(node, "system prune -af");
+        assert_eq!((pruned.code, pruned.stderr.as_str()), (0, ""));
+        run(node, &format!("image rm -f {}", ids[0])).ok();
+    }
+    wait_until(Duration::from_secs(60), "the nodes to report the removal", || {
+        let plan = run(node, "stack rollback --plan --to 2 s");
+        (plan.code == 1).then_some(()).ok_or(plan.stdout)
+    });
+    run(node, "stack rollback --to 2 s").fails_saying(1, &["s_web", "is on no reachable node"]);
+    assert_eq!(run(node, "stack history -q s").ok(), "4\n3\n2\n1");
+    run(node, "stack rollback --to 1 s").ok();
+    for node in &lab.nodes {
+        run(node, &format!("exec {} ls /v1", swarm::container_of(node, "s_web"))).ok();
+    }
+
+    node.stop_agent();
+    assert_has(&run(node, "image prune -af").stderr, &["cannot ask which images"]);
+    run(node, &format!("image inspect {}", ids[1])).ok();
+}
+
+#[test]
+fn stack_rm_removes_only_the_volumes_of_the_stack_and_fails_for_a_silent_node() {
+    let lab = new_swarm(2);
+    let (node, worker) = (lab.node(1), lab.node(2));
+    let on = |host: &str| {
+        SLEEPER.replace("deploy: {", &format!("deploy: {{placement: {{constraints: [node.hostname=={host}]}}, "))
+    };
+    let file = format!(
+        "services:
+  a: {{image: busybox, {}, volumes: ['files:/f', 'shared:/s', 'kept:/k']}}
+  db: {{image: busybox, {}, volumes: ['data:/d'], x-skep: {{volume_affinity: true}}}}
+volumes: {{files: {{}}, shared: {{}}, data: {{}}, kept: {{external: true, name: s_kept}}}}",
+        on("node1"),
+        on("node2")
+    );
+    let volumes = || [node, worker].map(|node| run(node, "volume ls -q").ok());
+    run(node, "volume create --label com.docker.stack.namespace=s s_kept").ok();
+    run(node, "volume create s_unrelated").ok();
+    run(node, "service create -d --name other --replicas 0 --mount src=s_shared,dst=/s busybox").ok();
+    with_file(&lab, "deploy --atomic", &file).ok();
+    run(node, "service exec s_db touch /d/row").ok();
+
+    let declined = run(node, "stack rm --volumes s");
+    assert_has(&declined.stdout, &["node1", "s_files", "node2", "s_data"]);
+    declined.fails_saying(1, &["nothing was removed", "service other uses it", "external volume"]);
+    assert_has(&run(node, "stack rm --volumes --force s").ok(), &["Removing service s_db", "volume s_data on node2"]);
+    assert_eq!(volumes(), ["s_kept\ns_shared\ns_unrelated", ""]);
+
+    // The swarm must not wait for the data that was removed on purpose.
+    with_file(&lab, "deploy --timeout 40s", &file).ok();
+    assert_eq!(run(node, "service exec s_db ls /d").ok(), "");
+    run(node, "stack rm --detach=false s").ok();
+    worker.stop_agent();
+    run(node, "stack rm --volumes --force s").fails_saying(1, &["may remain on node2"]);
+    worker.start_agent().unwrap();
+    wait_until(Duration::from_secs(30), "the removal on the returned node", || {
+        run(node, "stack rm --volumes --force s").success().map_err(|error| error.to_string())
+    });
+    assert_eq!(volumes()[1], "");
+}
