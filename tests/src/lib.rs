@@ -30,6 +30,7 @@ pub mod s3;
 pub mod server;
 pub mod signing;
 pub mod skep;
+pub mod ssh;
 pub mod swarm;
 pub mod sweep;
 pub mod test_ca;

@@ -77,6 +77,7 @@ mod read_back;
 mod reboots;
 mod recovery;
 mod release;
+mod remote;
 mod repo_rules;
 mod rootless;
 mod route_commands;

@@ -1,7 +1,6 @@
 //! `node add` against OpenSSH.
 
 use std::fs;
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use skep_tests::api::finish;
@@ -9,6 +8,7 @@ use skep_tests::host::Host;
 use skep_tests::program::{self, tool};
 use skep_tests::releases::write_release;
 use skep_tests::signing::Signer;
+use skep_tests::ssh::start_sshd;
 use skep_tests::{Lab, Node, swarm, wait_until};
 
 use crate::join::filter_input;
@@ -23,33 +23,6 @@ fn wait_for_join_command(manager: &Node) -> String {
             .find(|line| line.starts_with("/usr/local/bin/skep swarm join ") && line.contains(&address))
             .ok_or(String::new())
     })
-}
-
-/// Starts sshd on the host for root and for the user `ops`. It ends with the lab.
-fn start_sshd(lab: &Lab, host: &Host) {
-    let (node, key) = (&host.node, lab.directory().join("key").display().to_string());
-    let settings = host.sh("env | grep -E '^(SKEP|CONTAINERS)_'").ok();
-    let config = format!(
-        "HostKey {key}\nAuthorizedKeysFile /etc/authorized_keys\nStrictModes no\nUsePAM no\nPidFile none\nSetEnv {}\n",
-        settings.replace('\n', " ")
-    );
-    fs::write(host.path("/etc/sshd_config"), config).unwrap();
-    fs::write(host.path("/etc/sudoers"), "Defaults env_keep += \"SKEP_* CONTAINERS_*\"\nops ALL=(ALL) NOPASSWD: ALL\n")
-        .unwrap();
-    // sudo resolves the host's name, and would wait for a DNS server that the lab does not reach.
-    fs::remove_file(host.path("/etc/hosts")).ok();
-    fs::write(host.path("/etc/hosts"), format!("127.0.0.1 localhost\n127.0.1.1 {}\n", host.node.name)).unwrap();
-    let users = "root:*:0:0::/:/bin/sh\nsshd:*:990:990::/:/bin/false\nops:*:4242:4242::/:/bin/sh\n";
-    fs::write(host.path("/etc/passwd"), users).unwrap();
-    host.sh(&format!(
-        "chmod 440 /etc/sudoers; install -m 644 {key}.pub /etc/authorized_keys; rm -f /etc/shadow /etc/nsswitch.conf; mkdir /run/sshd"
-    ))
-    .ok();
-    program::start(&mut host.shell("exec /usr/sbin/sshd -D -f /etc/sshd_config")).unwrap();
-    let address = node.at(22);
-    wait_until(Duration::from_secs(30), "sshd", || {
-        node.namespace.inside(move || Ok(TcpStream::connect(address)?)).map_err(|error| error.to_string())
-    });
 }
 
 #[test]
@@ -77,7 +50,7 @@ fn hosts_are_installed_and_joined_over_ssh() {
     swarm::init(one);
     let init = begun.elapsed();
     add("root", &hosts[0], &[]).fails_saying(1, &["ssh cannot connect", "nothing was changed"]);
-    hosts.iter().for_each(|host| start_sshd(&lab, host));
+    hosts.iter().for_each(|host| start_sshd(&lab, host).unwrap());
 
     let release = lab.directory().join("release");
     write_release(&release, "aarch64", b"other").unwrap();
