@@ -90,6 +90,7 @@ mod servers;
 mod serving;
 mod settings;
 mod space;
+mod stack_build;
 mod stack_history;
 mod stacks;
 mod strange_clients;
