@@ -34,13 +34,13 @@ TOOLS := .ci/with-tools
 CRATE_TESTS := $(RUN_TESTS) --no-fail-fast
 E2E := .ci/require-tests $(RUN_TESTS) --test e2e -- --skip ::in_vm::
 VM := $(LINTED) "$(QUICK)/skep-vm"
-PARTS := host clients upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
+PARTS := host clients macos upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
 SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,notices,package,release-notes,repository,sbom,sign} \
 	cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/*.sh tests/server/server tests/vagrant/{host,make-box}
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help compiler deps deps-all deps-bench build dist sign repository man demo sim sim-managers sim-lineage compiled unit e2e test test-all test-vm fuzz check \
+.PHONY: help compiler deps deps-all deps-bench build client dist sign repository man demo sim sim-managers sim-lineage sim-releases compiled unit e2e test test-all test-vm fuzz check \
 	test-vagrant audit bench apparmor-profile clean $(PARTS:%=test-all-%)
 .NOTPARALLEL:
 
@@ -62,6 +62,12 @@ deps-bench: compiler ## the same for `make bench`
 build: compiler ## a static binary, without link-time optimisation
 	$(BUILD) -p skep-cli
 	@ls -l "$(RELEASE)"
+
+# This also runs on macOS, with GNU make 3.81.
+HOST_TRIPLE = $(shell rustc --print host-tuple)
+client: ## skep-client, which runs swarm commands over SSH; for Linux or macOS, without root
+	$(BUILD) -p skep-client --target $(HOST_TRIPLE)
+	@ls -l "$(TARGET)/$(HOST_TRIPLE)/release/skep-client"
 
 dist: compiler ## deb, rpm, tarball, SBOM and checksums in target/packages; for one architecture: make dist ARCHES=x86_64
 	@.ci/deps dist
@@ -96,6 +102,9 @@ sim-managers: ## managers agree through power cuts, partitions, failing disks an
 sim-lineage: ## random operator actions lose and mix up no volume data: make sim-lineage SEED=1 SEEDS=500
 	SKEP_LINEAGE_SEED=$(or $(SEED),1) SKEP_LINEAGE_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::lineage::random
 
+sim-releases: ## releases fail at every stage while tasks, nodes and leaders die: make sim-releases SEED=1 SEEDS=500
+	SKEP_RELEASES_SEED=$(or $(SEED),1) SKEP_RELEASES_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::releases::random
+
 compiled: compiler
 	$(COMPILE) $(EVERYTHING)
 	$(COMPILE) --test e2e --test missing_modules
@@ -129,6 +138,10 @@ test-all-host: deps-all compiled
 
 test-all-clients: deps-all compiled
 	SKEP_TEST_ALL=1 $(TOOLS) $(E2E) ::extended:: --skip upgrade::extended:: --skip packages::extended::
+
+test-all-macos: compiler
+	@.ci/deps macos
+	.ci/check-macos
 
 test-all-upgrades: deps compiled
 	.ci/releases
@@ -180,7 +193,7 @@ check: ## format, lints of Rust, shell and Python, documentation; changes nothin
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check
 
-bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, volumes (MIB=1024), install (after make dist; needs mmdebstrap)
+bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, releases, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, volumes (MIB=1024), install (after make dist; needs mmdebstrap)
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
 	$(BUILD) -p skep-cli -p skep-engine --example writes
 	@# Apart: the tests of net want another tokio, with which all else would be compiled again.

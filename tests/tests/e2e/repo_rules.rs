@@ -117,6 +117,29 @@ fn crates_use_only_what_is_below_them() {
     }
 }
 
+/// `make test-all PART=macos` compiles the client. This finds the usual mistakes without that toolchain.
+#[test]
+fn the_client_needs_nothing_that_only_linux_has() {
+    let portable = "anyhow base64 bcrypt flate2 gotmpl http idna imbl ipnet md-5 rand regex ring rustix saphyr-parser serde \
+                    serde_json sha2 signal-hook skep-common skep-compose skep-routes strsim subtle tar tempfile thiserror yaml_serde";
+    let common = read("runtime/common/src/lib.rs");
+    let gated =
+        common.split("#[cfg(target_os = \"linux\")]\npub mod ").skip(1).filter_map(|rest| rest.split(';').next());
+    let mut banned: Vec<String> = gated.map(|module| format!("skep_common::{module}")).collect();
+    assert!(!banned.is_empty());
+    banned.extend(["os::linux", "\"/proc/"].map(str::to_owned));
+    for member in ["cli/client", "cli/compose", "net/routes", "runtime/common"] {
+        let manifest: toml::Value = toml::from_str(&read(&format!("{member}/Cargo.toml"))).unwrap();
+        for name in manifest["dependencies"].as_table().unwrap().keys() {
+            assert!(portable.split(' ').any(|it| it == name), "{member}: list {name} here if it compiles for macOS");
+        }
+        for path in sources(member).iter().filter(|path| member != "runtime/common" && !is_test(path)) {
+            let code = code(path);
+            assert_eq!(banned.iter().find(|name| code.contains(*name)), None, "{path}");
+        }
+    }
+}
+
 /// The top-level modules of a crate, lowest layer first. A module imports only from its own layer, whose members are joined by `+`, and
 /// from lower ones.
 const LAYERS: [(&str, &str); 3] = [
