@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use serde::{Deserialize, Serialize};
-use skep_image::{Loaded, Progress, Reference, SavedImage};
+use skep_image::{Digest, Loaded, Progress, Reference, SavedImage};
 
 use super::PlatformChoice;
 use super::compressed::decompress_bzip2_or_xz;
@@ -36,6 +36,19 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`]; the archive cannot be written.
     pub fn save_images(&self, request: &SaveImages, output: impl Write) -> Result<()> {
+        self.save_images_without_layers(request, &[], output)
+    }
+
+    /// As [`Self::save_images`], but leaves out the layers with these diff IDs, for a receiver that has them.
+    ///
+    /// # Errors
+    /// As [`Self::save_images`].
+    pub fn save_images_without_layers(
+        &self,
+        request: &SaveImages,
+        omitted: &[Digest],
+        output: impl Write,
+    ) -> Result<()> {
         let platform = PlatformChoice::read(request.platform.as_deref())?;
         let runtime = self.runtime()?;
         let mut images = Vec::new();
@@ -43,7 +56,7 @@ impl Engine {
             images.extend(SavedImage::find(runtime.images(), name)?);
             images.iter().try_for_each(|saved| platform.require_requested_platform(name, &saved.image))?;
         }
-        skep_image::save(runtime.images(), &images, output)?;
+        skep_image::save_without_layers(runtime.images(), &images, omitted, output)?;
         for SavedImage { image, .. } in &images {
             let id = image.id.to_string();
             runtime.journal().record_image_event("save", &id, &id, &image.config.labels);

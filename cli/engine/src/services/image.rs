@@ -2,12 +2,15 @@
 //! requested.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
-use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError, image_platforms, pin_tag_to_digest};
+use skep_image::{
+    ImageId, PullError, PullOptions, Reference, RegistryError, image_platforms, pin_image_to_digest, pin_tag_to_digest,
+};
 
 use crate::blocking::run_blocking;
 use crate::client::Swarm;
@@ -138,6 +141,24 @@ impl Swarm {
         let found = found
             .inspect_err(|error| tracing::debug!(error = chain_of(error), "cannot search other nodes for the image"));
         choose_peer_image(reference, found.unwrap_or_default())
+    }
+
+    /// Lets the other nodes copy this node's image with this ID. Returns each of `tags` with the image's digest,
+    /// whichever image has that tag here or at a registry.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`]; the leader cannot be reached.
+    pub async fn share_image(&self, id: ImageId, tags: Vec<Reference>) -> Result<Vec<Reference>> {
+        let engine = self.engine().clone();
+        let pinned: Vec<Reference> = run_blocking(move || {
+            let runtime = engine.runtime()?;
+            tags.iter().map(|tag| Ok(pin_image_to_digest(runtime.images(), &id, tag)?)).collect()
+        })
+        .await?;
+        for digest in pinned.iter().filter_map(Reference::digest).collect::<BTreeSet<_>>() {
+            self.client().offer_image(digest.to_string()).await?;
+        }
+        Ok(pinned)
     }
 
     /// Advertises a local image to the other nodes. `None` if it is not local, or the leader runs an earlier release.

@@ -1,4 +1,4 @@
-//! `push`: uploads images to a registry.
+//! `push`: uploads images to a registry, or to a manager.
 
 use std::io::IsTerminal;
 
@@ -10,6 +10,7 @@ use crate::args::image::Push;
 use crate::context::{self, Node};
 use crate::format::output;
 use crate::format::progress::PullProgress;
+use crate::remote;
 
 /// `push`
 pub(crate) fn push_images(node: &Node, args: &Push) -> Result<i32> {
@@ -22,6 +23,9 @@ pub(crate) fn push_images(node: &Node, args: &Push) -> Result<i32> {
     }
     if reference.digest().is_some() {
         bail!("cannot push a digest reference");
+    }
+    if args.to_host {
+        return receive_from_client(node, args.quiet);
     }
     if !args.all_tags && repository.is_some() && !args.quiet {
         output::print_line("Using default tag: latest")?;
@@ -36,6 +40,17 @@ pub(crate) fn push_images(node: &Node, args: &Push) -> Result<i32> {
     }
     if args.quiet {
         output::print_line(if args.all_tags { reference.name() } else { reference.canonical() })?;
+    }
+    Ok(0)
+}
+
+/// `push --to-host`, which runs on the manager. Prints the name that selects exactly this image.
+fn receive_from_client(node: &Node, quiet: bool) -> Result<i32> {
+    if !remote::is_active() {
+        bail!("--to-host needs a manager to send the image to: pass -H ssh://USER@HOST, or set SKEP_HOST");
+    }
+    for image in remote::images::receive_images(node, remote::open_image_stream()?, quiet)? {
+        image.names.iter().try_for_each(|(pinned, _)| output::print_line(pinned.familiar_reference()))?;
     }
     Ok(0)
 }

@@ -20,6 +20,7 @@ mod measure;
 mod metrics;
 mod peers;
 mod proxy;
+mod releases;
 mod services;
 mod stacks;
 mod traffic;
@@ -38,7 +39,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
-const PARTS: [Part; 14] = [
+const PARTS: [Part; 15] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
     ("peers", peers::measure, 5),
@@ -47,6 +48,7 @@ const PARTS: [Part; 14] = [
     ("swarm", services::measure, 3),
     ("changes", changes, 1),
     ("stacks", stacks::measure, 5),
+    ("releases", releases::measure, 5),
     ("traffic", traffic::measure, 5),
     ("proxy", proxy::measure, 3),
     ("churn", churn::measure, 3),

@@ -1,0 +1,196 @@
+//! Sends the missing parts of an image from the output of `docker save` or `skep save`.
+//!
+//! A file that is named by a diff ID is sent or skipped as it passes. Other files (the format of Docker before 25, and
+//! compressed layers) are identified only by the `manifest.json` at the end, so they wait in an unlinked temporary file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use flate2::Compression;
+use flate2::read::GzEncoder;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::protocol::{ClientMessage, send_content};
+use crate::message;
+
+/// The limit for a configuration or `manifest.json`.
+pub const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
+const FILES_MAX: usize = 10_000;
+const BUFFER_BYTES: usize = 256 << 10;
+/// The fastest level that does not enlarge incompressible data.
+const GZIP_LEVEL: u32 = 2;
+
+/// An entry of `manifest.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ManifestEntry {
+    config: String,
+    layers: Option<Vec<String>>,
+}
+
+/// Sends the `missing` layers of the image that consists of `diff_ids`, and returns its configuration.
+pub(super) fn send_layers(
+    stream: &mut impl Write,
+    archive: impl Read,
+    diff_ids: &[String],
+    mut missing: BTreeSet<String>,
+) -> Result<Vec<u8>> {
+    let mut spool = Spool::create()?;
+    let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive));
+    for entry in archive.entries()? {
+        let entry = entry?;
+        // A link stands for a repeated layer, which is sent once.
+        if !entry.header().entry_type().is_file() {
+            continue;
+        }
+        let name = entry.path()?.to_string_lossy().into_owned();
+        let digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
+        match digest.filter(|digest| diff_ids.contains(digest)) {
+            Some(diff_id) if missing.remove(&diff_id) => send_layer(stream, &diff_id, entry)?,
+            Some(_) => {}
+            None => spool.add(name, entry)?,
+        }
+    }
+    // The writer fails if its padding is not read.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    let (config, layers) = spool.find_image(diff_ids)?;
+    for (diff_id, name) in diff_ids.iter().zip(&layers) {
+        if spool.files.contains_key(name) && missing.remove(diff_id) {
+            send_layer(stream, diff_id, spool.open(name)?)?;
+        }
+    }
+    match missing.first() {
+        Some(diff_id) => bail!("the exported archive lacks layer {diff_id}"),
+        None => Ok(config),
+    }
+}
+
+/// Sends a layer, and compresses it unless it is gzip or zstd already.
+fn send_layer(stream: &mut impl Write, diff_id: &str, mut layer: impl Read) -> io::Result<()> {
+    let mut start = Vec::new();
+    layer.by_ref().take(4).read_to_end(&mut start)?;
+    message::send(&mut *stream, &ClientMessage::Layer(diff_id.to_owned()))?;
+    let layer = start.as_slice().chain(layer);
+    match start.as_slice() {
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => send_content(stream, layer),
+        _ => send_content(stream, GzEncoder::new(layer, Compression::new(GZIP_LEVEL))),
+    }
+}
+
+/// The files of an archive that are not identified yet.
+struct Spool {
+    file: File,
+    /// Offset and size by name.
+    files: BTreeMap<String, (u64, u64)>,
+}
+
+impl Spool {
+    const FAILURE: &str = "cannot write a temporary file: set TMPDIR to a directory with room for the image";
+
+    fn create() -> Result<Self> {
+        // /tmp is often held in memory.
+        let directory = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
+        let file = tempfile::tempfile_in(directory).or_else(|_| tempfile::tempfile()).context(Self::FAILURE)?;
+        Ok(Self { file, files: BTreeMap::new() })
+    }
+
+    fn add(&mut self, name: String, content: impl Read) -> Result<()> {
+        ensure!(self.files.len() < FILES_MAX, "the exported archive has more than {FILES_MAX} files");
+        let offset = self.file.seek(SeekFrom::End(0))?;
+        let mut content = BufReader::with_capacity(BUFFER_BYTES, content);
+        let size = io::copy(&mut content, &mut self.file).context(Self::FAILURE)?;
+        self.files.insert(name, (offset, size));
+        Ok(())
+    }
+
+    fn open(&mut self, name: &str) -> Result<io::Take<&File>> {
+        let (offset, size) = *self.files.get(name).with_context(|| format!("the exported archive lacks {name}"))?;
+        self.file.seek(SeekFrom::Start(offset))?;
+        Ok((&self.file).take(size))
+    }
+
+    fn read_document(&mut self, name: &str) -> Result<Vec<u8>> {
+        let (mut file, mut bytes) = (self.open(name)?, Vec::new());
+        ensure!(file.limit() <= DOCUMENT_BYTES_MAX, "{name} in the exported archive is too large");
+        file.read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// The configuration of the image with these layers, and the layers' file names.
+    fn find_image(&mut self, diff_ids: &[String]) -> Result<(Vec<u8>, Vec<String>)> {
+        let manifest = self.read_document("manifest.json")?;
+        for entry in serde_json::from_slice::<Vec<ManifestEntry>>(&manifest).context("manifest.json is malformed")? {
+            let config = self.read_document(&entry.config)?;
+            let document: Value = serde_json::from_slice(&config).context("the configuration is malformed")?;
+            if document["rootfs"]["diff_ids"].as_array().into_iter().flatten().eq(diff_ids) {
+                return Ok((config, entry.layers.unwrap_or_default()));
+            }
+        }
+        bail!("the exported archive holds another image")
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use flate2::read::GzDecoder;
+    use serde_json::json;
+
+    use super::super::protocol::ContentReader;
+    use super::*;
+
+    const DIFF_IDS: [&str; 3] = ["sha256:a", "sha256:b", "sha256:b"];
+
+    /// An archive with these layer files. An empty one is a link.
+    fn archive(layers: [(&str, &[u8]); 3]) -> Vec<u8> {
+        let config = json!({"rootfs": {"diff_ids": DIFF_IDS}}).to_string();
+        let manifest = json!([{"Config": "c.json", "Layers": layers.map(|(name, _)| name)}]).to_string();
+        let documents = [("c.json", config.as_bytes()), ("manifest.json", manifest.as_bytes())];
+        let mut builder = tar::Builder::new(Vec::new());
+        for (name, content) in layers.into_iter().chain(documents) {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_entry_type(if content.is_empty() { tar::EntryType::Symlink } else { tar::EntryType::Regular });
+            builder.append_data(&mut header, name, content).unwrap();
+        }
+        builder.into_inner().unwrap()
+    }
+
+    fn sent_layers(archive: &[u8], missing: &str) -> Result<Vec<String>> {
+        let mut wire = Vec::new();
+        send_layers(&mut wire, archive, &DIFF_IDS.map(str::to_owned), [missing.to_owned()].into())?;
+        let (mut wire, mut layers) = (wire.as_slice(), Vec::new());
+        while let Ok(ClientMessage::Layer(diff_id)) = message::receive(&mut wire) {
+            let mut content = Vec::new();
+            ContentReader::new(&mut wire).read_to_end(&mut content)?;
+            layers.push(format!("{diff_id} {}", io::read_to_string(GzDecoder::new(content.as_slice()))?));
+        }
+        Ok(layers)
+    }
+
+    #[test]
+    fn only_the_missing_layer_is_sent_from_each_format() {
+        let mut gzip = Vec::new();
+        GzEncoder::new(b"top".as_slice(), Compression::best()).read_to_end(&mut gzip).unwrap();
+        for archive in [
+            archive([("1/layer.tar", b"base"), ("2/layer.tar", b""), ("3/layer.tar", b"top")]),
+            archive([("blobs/sha256/a", b"base"), ("blobs/sha256/b", b"top"), ("blobs/sha256/b", b"top")]),
+            archive([("blobs/sha256/x", b"base"), ("blobs/sha256/y", &gzip), ("blobs/sha256/y", &gzip)]),
+        ] {
+            assert_eq!(sent_layers(&archive, "sha256:b").unwrap(), ["sha256:b top"]);
+        }
+    }
+
+    #[test]
+    fn an_incomplete_archive_or_a_foreign_layer_is_an_error() {
+        let archive = archive([("1/layer.tar", b""), ("blobs/sha256/x", b"top"), ("3/layer.tar", b"")]);
+        for diff_id in ["sha256:a", "sha256:x"] {
+            assert!(sent_layers(&archive, diff_id).unwrap_err().to_string().contains("lacks layer"));
+        }
+        assert!(sent_layers(&archive[..1536], "sha256:b").unwrap_err().to_string().contains("lacks manifest.json"));
+    }
+}

@@ -1,0 +1,113 @@
+//! Builds images on this machine, and sends a manager the layers that it lacks.
+//!
+//! The client decides what is built and exported. The manager only names its platforms and chooses among the layers of
+//! the images that it is offered.
+
+mod archive;
+mod builder;
+mod flags;
+mod plan;
+mod program;
+pub mod protocol;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{Read, Write};
+
+use anyhow::{Context, Result, ensure};
+use sha2::{Digest, Sha256};
+use skep_compose::Project;
+
+pub use self::archive::DOCUMENT_BYTES_MAX;
+use self::builder::{Builder, LocalImage};
+pub use self::flags::{build_context_path, build_flags};
+use self::plan::PlannedBuild;
+pub use self::plan::{normalize_platform, require_node_platform};
+pub use self::program::stop_programs;
+use self::protocol::{ClientMessage, Missing, Offer, Request};
+use crate::message;
+
+/// The images to send.
+#[derive(Debug, Clone, Copy)]
+pub enum Source<'a> {
+    /// Build those of the services that have a `build` section.
+    Project(&'a Project),
+    /// An existing image with this name.
+    Image(&'a str),
+}
+
+/// Runs the client's side of a transfer. `skep` is the full binary and its global flags, if this is one.
+///
+/// # Errors
+/// The stream broke. Other failures are sent to the manager, which reports them.
+pub fn serve(mut stream: impl Read + Write, source: Source<'_>, skep: Option<&[OsString]>) -> Result<()> {
+    let request: Request = message::receive(&mut stream)?;
+    let outcome = match source {
+        Source::Project(project) => send_project_images(&mut stream, project, &request, skep),
+        Source::Image(name) => send_named_image(&mut stream, name, skep),
+    };
+    let last = outcome.map_or_else(|error| ClientMessage::Failed(format!("{error:#}")), |()| ClientMessage::Done);
+    Ok(message::send(&mut stream, &last)?)
+}
+
+/// Builds all images before it sends the first, so that a failed build changes nothing on the manager.
+fn send_project_images(
+    stream: &mut (impl Read + Write),
+    project: &Project,
+    request: &Request,
+    skep: Option<&[OsString]>,
+) -> Result<()> {
+    let builds = plan::plan_builds(project, &request.platforms)?;
+    let builder = Builder::for_builds(skep)?;
+    let images = builds.iter().map(|build| build_image(builder, build, request.quiet)).collect::<Result<Vec<_>>>()?;
+    builds.into_iter().zip(images).try_for_each(|(build, image)| send_image(stream, builder, &image, build.names))
+}
+
+fn build_image(builder: Builder<'_>, build: &PlannedBuild<'_>, quiet: bool) -> Result<LocalImage> {
+    let (name, platform) = (build.names.keys().next().map_or("", String::as_str), &build.platform);
+    let image = builder.build(build, quiet).with_context(|| format!("cannot build {name} for {platform}"))?;
+    ensure!(
+        normalize_platform(&image.platform) == normalize_platform(platform),
+        "{name} was built for {} instead of {platform}: check the platform of its base image",
+        image.platform
+    );
+    Ok(image)
+}
+
+fn send_named_image(stream: &mut (impl Read + Write), name: &str, skep: Option<&[OsString]>) -> Result<()> {
+    ensure!(!name.starts_with("sha256:"), "cannot push an image by its ID: tag it first");
+    // With a tag, the name cannot be taken for the beginning of an ID.
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let name = if has_tag { name.to_owned() } else { format!("{name}:latest") };
+    let (builder, image) = Builder::find_image(skep, &name)?;
+    send_image(stream, builder, &image, [(name, Vec::new())].into())
+}
+
+fn send_image(
+    stream: &mut (impl Read + Write),
+    builder: Builder<'_>,
+    image: &LocalImage,
+    names: BTreeMap<String, Vec<String>>,
+) -> Result<()> {
+    let name = names.keys().next().cloned().unwrap_or_default();
+    let offer = Offer {
+        id: image.expected_config.as_ref().unwrap_or(&image.id).clone(),
+        names,
+        platform: image.platform.clone(),
+        diff_ids: image.diff_ids.clone(),
+        builder: builder.name().to_owned(),
+    };
+    message::send(&mut *stream, &ClientMessage::Offer(offer))?;
+    let Missing::Layers(missing) = message::receive(&mut *stream)? else { return Ok(()) };
+    let mut export = builder.export(&image.id, image.diff_ids.iter().filter(|layer| !missing.contains(*layer)))?;
+    let config = archive::send_layers(stream, export.take_output()?, &image.diff_ids, missing)
+        .with_context(|| format!("cannot export {name} from {}", builder.name()))?;
+    export.finish()?;
+    let digest = Sha256::digest(&config).iter().fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"));
+    ensure!(
+        image.expected_config.as_ref().is_none_or(|expected| *expected == digest),
+        "{name} is no longer the image that was built: another build has moved the tag, so deploy again"
+    );
+    message::send(&mut *stream, &ClientMessage::Config)?;
+    Ok(protocol::send_content(stream, config.as_slice())?)
+}

@@ -1,0 +1,162 @@
+//! The messages of an image transfer.
+//!
+//! ```text
+//! manager: Request
+//! client:  Offer            ┐
+//! manager: Missing          │ for each image
+//! client:  Layer…, Config   ┘ (neither if the manager has the image)
+//! client:  Done
+//! ```
+//!
+//! The client can send `Failed` in place of any message. The manager closes the stream when it fails.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+
+use serde::{Deserialize, Serialize};
+
+use crate::message;
+
+const CHUNK_BYTES: usize = 256 << 10;
+/// In place of a chunk's length: the content is complete.
+const END: u32 = 0;
+/// In place of a chunk's length: the sender cannot read the content. The reason follows.
+const ABORT: u32 = u32::MAX;
+
+/// The manager's opening message.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// The platforms of the swarm's nodes, as [`super::normalize_platform`] returns them.
+    pub platforms: BTreeSet<String>,
+    /// Suppress the builder's progress.
+    pub quiet: bool,
+}
+
+/// A message of the client.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ClientMessage {
+    /// Begins an image.
+    Offer(Offer),
+    /// The layer with this diff ID follows as content.
+    Layer(String),
+    /// The image's configuration follows as content, and completes the image.
+    Config,
+    /// All images were sent.
+    Done,
+    /// The client gives up for this reason.
+    Failed(String),
+}
+
+/// An image that the client has.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Offer {
+    /// The builder's ID of the image. In Docker's containerd store, this is not the digest of the configuration.
+    pub id: String,
+    /// The image's names, each with the keys of the Compose services that it was built for.
+    pub names: BTreeMap<String, Vec<String>>,
+    /// The image's platform.
+    pub platform: String,
+    /// The image's layers, bottom first.
+    pub diff_ids: Vec<String>,
+    /// The program whose store has the image.
+    pub builder: String,
+}
+
+/// The manager's answer to an offer.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Missing {
+    /// The manager has the image.
+    Nothing,
+    /// The manager needs the configuration, and the layers with these diff IDs.
+    Layers(BTreeSet<String>),
+}
+
+/// Sends content of unknown length in chunks.
+pub(super) fn send_content(stream: &mut impl Write, mut content: impl Read) -> io::Result<()> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    loop {
+        chunk.clear();
+        if let Err(error) = content.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk) {
+            stream.write_all(&ABORT.to_be_bytes())?;
+            message::send(&mut *stream, &error.to_string())?;
+            return Err(error);
+        }
+        if chunk.is_empty() {
+            stream.write_all(&END.to_be_bytes())?;
+            return stream.flush();
+        }
+        stream.write_all(&(chunk.len() as u32).to_be_bytes())?;
+        stream.write_all(&chunk)?;
+    }
+}
+
+/// Reads the content that follows a message. A stream that ends early is an error.
+#[derive(Debug)]
+pub struct ContentReader<R> {
+    stream: R,
+    /// The unread bytes of the current chunk; `None` after the end or a failure.
+    remaining: Option<u64>,
+    received: u64,
+}
+
+impl<R: Read> ContentReader<R> {
+    /// Reads from `stream`, and not past the content.
+    pub fn new(stream: R) -> Self {
+        Self { stream, remaining: Some(0), received: 0 }
+    }
+
+    /// The number of bytes read so far.
+    pub fn received(&self) -> u64 {
+        self.received
+    }
+
+    fn read_chunk_length(&mut self) -> io::Result<Option<u64>> {
+        let mut length = [0; 4];
+        self.stream.read_exact(&mut length)?;
+        match u32::from_be_bytes(length) {
+            END => Ok(None),
+            ABORT => Err(io::Error::other(message::receive::<String>(&mut self.stream)?)),
+            length => Ok(Some(length.into())),
+        }
+    }
+}
+
+impl<R: Read> Read for ContentReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.remaining.take_if(|remaining| *remaining == 0).is_some() {
+            self.remaining = self.read_chunk_length()?;
+        }
+        let Some(remaining) = self.remaining.filter(|_| !buffer.is_empty()) else { return Ok(0) };
+        let count = self.stream.by_ref().take(remaining).read(buffer)?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.remaining = Some(remaining - count as u64);
+        self.received += count as u64;
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_that_is_cut_at_any_byte_is_an_error() {
+        let mut wire = Vec::new();
+        send_content(&mut wire, b"layer".as_slice()).unwrap();
+        assert_eq!(io::read_to_string(ContentReader::new(wire.as_slice())).unwrap(), "layer");
+        for length in 0..wire.len() {
+            assert!(io::read_to_string(ContentReader::new(&wire[..length])).is_err(), "{length}");
+        }
+    }
+
+    #[test]
+    fn a_read_error_of_the_sender_reaches_the_receiver() {
+        let mut wire = Vec::new();
+        let error = send_content(&mut wire, std::fs::File::open("/").unwrap()).unwrap_err();
+        let received = io::read_to_string(ContentReader::new(wire.as_slice())).unwrap_err();
+        assert_eq!(received.to_string(), error.to_string());
+    }
+}

@@ -1,0 +1,54 @@
+//! `stack deploy --build`: has a stack's images built on the user's machine and stored on this manager.
+
+use std::collections::BTreeMap;
+use std::os::unix::net::UnixStream;
+use std::thread;
+
+use anyhow::{Context, Result};
+use skep_client::images::{self, Source};
+use skep_compose::Project;
+use skep_engine::stacks::BuiltImage;
+
+use crate::context::{self, Node};
+use crate::remote;
+use crate::remote::images::{ReceivedImage, receive_images};
+
+/// The images that were built for a stack. They are not pruned while this lives.
+#[derive(Default)]
+pub(super) struct BuiltImages {
+    /// By the key of the Compose service.
+    pub(super) images: BTreeMap<String, BuiltImage>,
+    _received: Vec<ReceivedImage>,
+}
+
+/// Builds the image of each service that has a `build` section. Blocks.
+pub(super) fn build_images(node: &Node, project: &Project, quiet: bool) -> Result<BuiltImages> {
+    if project.services.values().all(|service| service.build.is_none()) {
+        eprintln!("WARNING: --build has no effect: no service has a build section");
+        return Ok(BuiltImages::default());
+    }
+    let received = match remote::is_active() {
+        true => receive_images(node, remote::open_image_stream()?, quiet)?,
+        false => build_on_this_node(node, project, quiet)?,
+    };
+    let mut images = BTreeMap::new();
+    for image in &received {
+        for (pinned, keys) in &image.names {
+            let built = || BuiltImage::new(pinned.familiar_reference(), vec![image.platform.clone()]);
+            images.extend(keys.iter().map(|key| (key.clone(), built())));
+        }
+    }
+    Ok(BuiltImages { images, _received: received })
+}
+
+/// Runs both sides of the transfer. An image that skep builds is in the store already, so only Docker's are copied.
+fn build_on_this_node(node: &Node, project: &Project, quiet: bool) -> Result<Vec<ReceivedImage>> {
+    let skep = [vec![context::current_binary()?.into()], node.child_process_flags()].concat();
+    let (client, manager) = UnixStream::pair().context("cannot create a socket pair")?;
+    thread::scope(|scope| {
+        // The stream breaks only if the receiver fails, which reports the cause.
+        let send = || images::serve(client, Source::Project(project), Some(&skep)).ok();
+        thread::Builder::new().spawn_scoped(scope, send).context("cannot start a thread")?;
+        receive_images(node, manager, quiet)
+    })
+}
