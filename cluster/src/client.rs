@@ -1,6 +1,7 @@
 //! gRPC client for the local agent's services over its Unix socket, with this crate's error type.
 
 mod connectivity;
+mod releases;
 mod routes;
 mod upgrade;
 mod volumes;

@@ -23,7 +23,7 @@ const GROUND: [&str; 13] = [
 ];
 
 /// What each part may use beyond the ground and itself.
-const RULES: [(&str, &[&str]); 17] = [
+const RULES: [(&str, &[&str]); 19] = [
     ("api", &[]),
     ("model", &[]),
     ("catalog", &[]),
@@ -34,6 +34,8 @@ const RULES: [(&str, &[&str]); 17] = [
     ("allocator", &["reconciler", "routes", "store"]),
     ("scheduler", &["reconciler", "store"]),
     ("volumes", &["orchestrator", "reconciler", "scheduler", "store"]),
+    ("one_off", &["reconciler", "store"]),
+    ("releases", &["logs", "orchestrator", "routes", "sim", "store"]),
     ("usage", &["store"]),
     ("routes", &["store"]),
     // Its tests use the simulator's clock.
@@ -46,8 +48,21 @@ const RULES: [(&str, &[&str]); 17] = [
 
 /// The control API reaches what it asks or shows: the logs, what tasks use, the certificates, raft's membership, what the
 /// allocator would give to a service, and the form of a saved state.
-const CONTROL: [&str; 11] =
-    ["certificates", "routes", "volumes", "allocator", "backup", "ca", "logs", "raft", "store", "usage", "transport"];
+const CONTROL: [&str; 13] = [
+    "certificates",
+    "routes",
+    "volumes",
+    "allocator",
+    "backup",
+    "ca",
+    "logs",
+    "one_off",
+    "raft",
+    "releases",
+    "store",
+    "usage",
+    "transport",
+];
 
 fn sources(path: &Path, found: &mut Vec<PathBuf>) {
     if path.is_dir() {

@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 use crate::allocator::Allocator;
 use crate::ca::RootRotationReconciler;
 use crate::env::AgentEnv;
+use crate::one_off::OneOffReaper;
 use crate::orchestrator::{Orchestrator, Reaper};
 use crate::reconciler::{ReconcileTiming, run_reconciler};
 use crate::scheduler::{HintSource, Rebalancer, Scheduler};
@@ -35,6 +36,7 @@ pub(crate) async fn run_leader(
         run_reconciler(Rebalancer, store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(VolumeReconciler::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(Reaper::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(OneOffReaper, store.clone(), surroundings.clone(), pace, cancel.clone()),
         run_reconciler(RootRotationReconciler, store.clone(), surroundings.clone(), pace, cancel.clone()),
     );
 }

@@ -34,9 +34,11 @@ mod logs;
 pub mod metrics;
 pub mod model;
 pub mod node;
+pub mod one_off;
 mod orchestrator;
 mod raft;
 mod reconciler;
+mod releases;
 mod routes;
 mod scheduler;
 #[cfg(any(test, feature = "sim"))]

@@ -15,6 +15,7 @@ mod parts;
 pub(crate) mod ports;
 mod tasks;
 
+use crate::api::StoreAction;
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{AllocationLock, ChangeReader, View};
 use addresses::AddressSpaces;
@@ -23,6 +24,13 @@ use nodes::NodeAddressAllocator;
 
 pub(crate) use addresses::AddressCache;
 pub(crate) use endpoints::preview_endpoint as endpoint;
+
+/// Allocates the subnets and VXLAN IDs of new networks. The caller holds the allocation lock.
+pub(crate) fn allocate_networks(view: &View) -> Vec<StoreAction> {
+    let mut decision = Decision::default();
+    networks::allocate_subnets_and_vnis(view, &mut decision);
+    decision.changes.concat()
+}
 
 /// The reconciler that allocates network resources.
 #[derive(Debug, Default)]

@@ -7,6 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tonic::Request;
 
+use crate::store::View;
+
 /// The metadata entry in which the manager that first received a call puts its idempotency key.
 pub(crate) const REQUEST_METADATA: &str = "skep-request";
 
@@ -40,6 +42,17 @@ pub(super) fn next_idempotency_key() -> String {
         call.name.as_ref().map(|name| format!("{name}/{number}"))
     };
     CALL.try_with(next).ok().flatten().unwrap_or_default()
+}
+
+/// Whether an earlier attempt of this call has committed its first change.
+pub(super) fn was_committed(view: &View) -> bool {
+    let name = CALL.try_with(|call| call.name.clone()).ok().flatten();
+    name.is_some_and(|name| view.cached_response(&format!("{name}/0")).is_some())
+}
+
+/// Runs changes whose number may differ in a retry, and which would therefore shift the keys of the later ones.
+pub(super) async fn without_key<W: Future>(work: W) -> W::Output {
+    IdempotencyKey { name: None, changes: AtomicU32::new(0) }.run_with_key(work).await
 }
 
 /// Encodes a response for storage.

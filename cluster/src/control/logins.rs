@@ -36,12 +36,7 @@ pub(super) fn store_credentials(
 ) -> Result<Option<StoreAction>, Error> {
     let header = std::mem::take(&mut spec.task.container.registry_auth);
     if header.is_empty() {
-        let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
-        let known = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
-        // The password must not be sent to another registry.
-        if known.and_then(|login| login.name().rsplit_once('@')).is_none_or(|(_, of)| of != registry_host(image)) {
-            registry_login.clear();
-        }
+        forget_unusable_login(view, spec);
         return Ok(None);
     }
     let name = registry_account_name(&header, spec)?;
@@ -58,6 +53,16 @@ pub(super) fn store_credentials(
     login.id.as_str().clone_into(&mut spec.task.container.registry_login);
     let login = with_new_credentials(login, header.as_bytes(), now_ns);
     Ok(login.map(|login| if known.is_some() { update(login) } else { create(login) }))
+}
+
+/// Clears a reference to credentials that are gone, or are for another registry.
+pub(super) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
+    let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
+    let known = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
+    // The password must not be sent to another registry.
+    if known.and_then(|login| login.name().rsplit_once('@')).is_none_or(|(_, of)| of != registry_host(image)) {
+        registry_login.clear();
+    }
 }
 
 /// The credentials with a new password, unless it is unchanged.
@@ -95,24 +100,27 @@ pub(super) fn update_registry_password(
     Ok(logins.filter_map(|login| with_new_credentials(Blob::clone(login), header, now_ns)).map(update).collect())
 }
 
-/// Removes the credentials that are unused once `changed` is applied: by any service, and by any task that still has an
-/// earlier spec.
+/// Removes the credentials that are unused once `changed` is applied: by any service or release, and by any task that
+/// still has an earlier spec.
 pub(super) fn remove_unused_credentials<'a>(
     view: &'a View,
-    changed: &'a Service,
+    changed: Option<&'a Service>,
 ) -> impl Iterator<Item = StoreAction> + 'a {
+    let is_changed = move |service: &Service| changed.is_some_and(|changed| changed.id == service.id);
     let services = move || {
-        let others = view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| other.id != changed.id);
-        others.chain([changed]).filter(|service| !service.pending_delete)
+        let others = view.services().values().map(AsRef::as_ref).filter(move |other: &&Service| !is_changed(other));
+        others.chain(changed).filter(|service| !service.pending_delete)
     };
     let pulls = |task: &Task, id: &str| {
         task.is_desired_to_run() && !task.has_completed() && task.spec.container.registry_login == id
     };
     // Others have such tasks only while they are being updated.
-    let is_under_way = move |service: &&Service| service.id == changed.id || service.phase() != Phase::Idle;
+    let is_under_way = move |service: &&Service| is_changed(service) || service.phase() != Phase::Idle;
     let is_used = move |id: &str| {
         let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls(task, id));
-        services().any(|service| service.uses_registry_login(id)) || services().filter(is_under_way).any(has_task)
+        services().any(|service| service.uses_registry_login(id))
+            || services().filter(is_under_way).any(has_task)
+            || !view.versions_kept_by_releases(id).is_empty()
     };
     let unused = refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));
     unused.map(|login| remove(ObjectKind::Blob, login.id.clone()))

@@ -18,6 +18,9 @@ mod nodes;
 mod overview;
 mod ports;
 mod refs;
+mod release_driver;
+mod release_start;
+mod releases;
 mod route_checks;
 mod routes;
 mod runs;
@@ -73,6 +76,8 @@ use crate::usage::UsageHub;
 use crate::volumes::driver::StepTransport;
 
 pub(crate) use self::idempotency::REQUEST_METADATA;
+#[cfg(test)]
+pub(crate) use release_driver::ReleaseDriver;
 #[cfg(test)]
 pub(crate) use runs::list_job_runs;
 pub(crate) use services::count_service_tasks;

@@ -28,7 +28,7 @@ impl ControlService {
 
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
-    async fn wait_for_conflicting_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
+    pub(super) async fn wait_for_conflicting_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
         let wanted = subnet::subnets_with_network_names(std::iter::once((asked.ipam.as_slice(), "")));
         let holder = |view: &View| {
             let going = view.networks().values().filter(|network| network.pending_delete);
@@ -53,16 +53,8 @@ impl ControlService {
 
     /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
-        let asked = request.spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
-        spec::check_encoded_size("a network", &asked)?;
-        let asked = NetworkSpec::from(asked);
         let id = self.surroundings.chance.id();
-        let made = self.decide_and_commit(|view| {
-            let mut wanted = asked.clone();
-            network_spec::check_network(view, &mut wanted)?;
-            let network = Network { id: id.as_str().into(), spec: wanted, ..Network::default() };
-            Ok((vec![create(network)], id.clone()))
-        });
+        let made = self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
         // Differs from `id` if the request is a retry.
         made.await
     }
@@ -139,6 +131,15 @@ impl ControlService {
         .await?;
         Err(Error::conflict(reason))
     }
+}
+
+/// Validates a network that is to be created.
+pub(super) fn new_network(view: &View, id: &str, request: &CreateNetworkRequest) -> Result<Network, Error> {
+    let requested = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"))?;
+    spec::check_encoded_size("a network", &requested)?;
+    let mut spec = NetworkSpec::from(requested);
+    network_spec::check_network(view, &mut spec)?;
+    Ok(Network { id: id.into(), spec, ..Network::default() })
 }
 
 fn is_task_live(task: &Task) -> bool {

@@ -70,7 +70,7 @@ impl ControlService {
         self.wait_for_demotion(&request.r#ref).await;
         let id = self
             .decide_and_commit(|view| {
-                let node = refs::resolve_node(view, &request.r#ref)?;
+                let node = refs::resolve_node_to_remove(view, &request.r#ref)?;
                 if is_being_demoted(&node) {
                     return Err(Error::conflict(format!(
                         "node {} is being demoted, and still a member of the raft cluster: the managers have not agreed on \

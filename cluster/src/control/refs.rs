@@ -94,11 +94,18 @@ pub(super) fn resolve_blob_reference(
     found.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))
 }
 
-/// A node, by host name too.
+/// A node, by host name too. The name of a host that has joined again means its new entry.
 ///
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
+    let named =
+        view.nodes().values().filter(|it| it.hostname() == reference && view.find_rejoined_node(&it.id).is_none());
+    resolve_object_reference("node", reference, view.nodes(), named.cloned(), |_| true)
+}
+
+/// The same for a removal, where such a name is ambiguous: the user may mean the old entry.
+pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
     let named = view.nodes().values().filter(|node| node.hostname() == reference).cloned();
     resolve_object_reference("node", reference, view.nodes(), named, |_| true)
 }
@@ -131,6 +138,19 @@ mod tests {
         view.apply_transaction(&StoreTransaction { actions: actions.collect(), time_ns: 1, ..Default::default() }, 1)
             .unwrap();
         view
+    }
+
+    #[test]
+    fn a_host_name_means_the_rejoined_node_except_in_a_removal() {
+        let mut view = View::default();
+        for (id, time_ns) in [("old", 1), ("new", 2)] {
+            let mut node = Node { id: id.into(), ..Node::default() };
+            node.description.get_or_insert_default().hostname = "host".into();
+            node.status.addr = "192.0.2.1".into();
+            view.apply_speculatively(&[create(node)], time_ns);
+        }
+        assert_eq!(resolve_node(&view, "host").unwrap().id, "new");
+        assert!(resolve_node_to_remove(&view, "host").unwrap_err().message().contains("ambiguous"));
     }
 
     #[test]

@@ -25,8 +25,14 @@ impl ControlService {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks the routes of a service that is created, updated or rolled back. Returns its route ports.
-    pub(super) fn check_routes(&self, view: &View, service: &Service) -> Result<Vec<RoutePort>, Error> {
+    /// Checks the routes of a service that is created, updated or rolled back. Returns its route ports. It may conflict
+    /// with `peers`, the services of a release, whose final routes are checked together.
+    pub(super) fn check_routes(
+        &self,
+        view: &View,
+        service: &Service,
+        peers: &BTreeSet<String>,
+    ) -> Result<Vec<RoutePort>, Error> {
         let id = service.id.as_str();
         let mut resolver = self.route_resolver();
         let before = resolver.resolve(view);
@@ -37,7 +43,9 @@ impl ControlService {
         }
         drop(resolver);
         let mut conflicts = after.conflicts.iter().filter(|it| it.service_ids.iter().any(|party| party == id));
-        if let Some(conflict) = conflicts.find(|new| !before.conflicts.contains(new)) {
+        let is_with_peer = |ids: &[String]| ids.iter().any(|party| party != id && peers.contains(party));
+        if let Some(conflict) = conflicts.find(|new| !before.conflicts.contains(new) && !is_with_peer(&new.service_ids))
+        {
             return Err(Error::conflict(conflict.message.clone()));
         }
         check_targets(view, service, &before, &after)?;

@@ -30,7 +30,14 @@ pub(super) fn check_data_size(kind: BlobKind, name: &str, data: &[u8]) -> Result
 
 impl ControlService {
     pub(super) async fn create_blob(&self, request: Request<CreateBlobRequest>) -> Result<CreateBlobResponse, Error> {
-        let request = request.into_inner();
+        let blob = self.new_blob(request.into_inner())?;
+        let decide = |view: &View| Ok((create_unique_blob(view, &blob)?, blob.id.to_string()));
+        // The ID differs from the blob's if the request is a retry.
+        Ok(CreateBlobResponse { id: self.commit_named_secret_change(blob.name(), decide).await? })
+    }
+
+    /// Validates a secret or config that is to be created.
+    pub(super) fn new_blob(&self, request: CreateBlobRequest) -> Result<Blob, Error> {
         let kind = request.kind();
         let annotations = request.annotations.unwrap_or_default();
         names::check_blob_name(&annotations.name).map_err(|error| Error::bad_argument(error.to_string()))?;
@@ -42,7 +49,7 @@ impl ControlService {
         }
         let id = self.surroundings.chance.id();
         let first = BlobVersion { number: 1, created_at_ns: self.surroundings.clock.now_ns(), data: request.data };
-        let blob = Blob {
+        Ok(Blob {
             id: id.as_str().into(),
             kind,
             annotations,
@@ -50,14 +57,7 @@ impl ControlService {
             versions: vec![first],
             version: 1,
             ..Blob::default()
-        };
-        let made =
-            self.commit_named_secret_change(blob.name(), |view| match refs::blob_by_name(view, kind, blob.name()) {
-                Some(_) => Err(Error::conflict(format!("{kind} {} already exists", blob.name()))),
-                None => Ok((vec![create(blob.clone())], id.clone())),
-            });
-        // Differs from `id` if the request is a retry.
-        Ok(CreateBlobResponse { id: made.await? })
+        })
     }
 
     pub(super) async fn list_blobs(&self, request: Request<ListBlobsRequest>) -> Result<ListBlobsResponse, Error> {
@@ -84,6 +84,13 @@ impl ControlService {
         })
         .await?;
         Ok(RemoveBlobResponse {})
+    }
+}
+
+pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::StoreAction>, Error> {
+    match refs::blob_by_name(view, blob.kind, blob.name()) {
+        Some(_) => Err(Error::conflict(format!("{} {} already exists", blob.kind, blob.name()))),
+        None => Ok(vec![create(blob.clone())]),
     }
 }
 

@@ -43,32 +43,9 @@ impl ControlService {
         let id = self.surroundings.chance.id();
         let made = self.commit_with_allocation_lock(|view| {
             let mut wanted = asked.clone();
-            spec::check_service(view, &mut wanted, None)?;
-            check_name_unused(view, &wanted)?;
             let now_ns = self.surroundings.clock.now_ns();
             let login = logins::store_credentials(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-            // Stored explicitly, so that services created by an older release keep their behaviour.
-            if self.store.level() >= BACK_OFF_SINCE {
-                let restart = wanted.task.restart.get_or_insert_default();
-                restart.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
-            }
-            let mut service = Service {
-                id: id.as_str().into(),
-                spec: wanted,
-                spec_version: view.version() + 1,
-                ..Service::default()
-            };
-            start_or_schedule_job(&mut service, None, false, now_ns);
-            let route_ports = self.check_routes(view, &service)?;
-            let made = create(match &self.trial_addresses {
-                Some(cache) => with_allocated_endpoint(
-                    view,
-                    service,
-                    route_ports,
-                    &mut cache.lock().unwrap_or_else(PoisonError::into_inner),
-                ),
-                None => with_allocated_endpoint(view, service, route_ports, &mut AddressCache::default()),
-            }?);
+            let made = create(self.new_service(view, &id, wanted, &BTreeSet::new())?);
             Ok((login.into_iter().chain([made]).collect(), id.clone()))
         });
         // Differs from `id` if the request is a retry.
@@ -109,12 +86,7 @@ impl ControlService {
         let id = self
             .commit_with_allocation_lock(|view| {
                 let stored = refs::resolve_service(view, &request.r#ref)?;
-                // What the system wrote since is no reason to refuse: the specification is still the one that was read.
-                // Services that an earlier release carried into a new log name versions of the older one's, greater than all.
-                let read_since = stored.spec_version.min(stored.meta.version)..=stored.meta.version;
-                if !read_since.contains(&request.version) {
-                    return Err(out_of_sequence_error(&format!("service {}", stored.name())));
-                }
+                check_spec_is_current(&stored, request.version)?;
                 let now_ns = self.surroundings.clock.now_ns();
                 let mut login = None;
                 let updated = if request.promote {
@@ -129,30 +101,11 @@ impl ControlService {
                     let updated = apply_spec_update(view, &stored, wanted, now_ns)?;
                     Service { autoscale: updated.autoscale.filter(|_| !request.scales), ..updated }
                 };
-                let is_reached_as_before = stored.endpoint.is_some()
-                    && stored.spec.endpoint == updated.spec.endpoint
-                    && stored.spec.task.networks == updated.spec.task.networks;
-                let refused = |error: Error| {
-                    if request.abort || request.rollback { rollback_error(&stored, &error) } else { error }
-                };
-                let route_ports = self.check_routes(view, &updated).map_err(refused)?;
-                let mut updated = if is_reached_as_before && route_ports == stored.route_ports() {
-                    updated
-                } else {
-                    with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default())
-                        .map_err(refused)?
-                };
-                // What was forced once is not forced again by going back to it.
-                let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
-                if is_forced {
-                    check_job_overlap_policy(view, &updated)?;
-                }
-                if !request.only_logs_in || updated.spec != stored.spec {
-                    start_or_schedule_job(&mut updated, Some(&stored), is_forced, now_ns);
-                }
+                let updated = self.finish_update(view, &stored, updated, &request, &BTreeSet::new())?;
+                let admission = view.record_job_rollback(&updated).filter(|_| request.rollback);
                 let id = updated.id.clone();
-                let unused: Vec<_> = logins::remove_unused_credentials(view, &updated).collect();
-                Ok((login.into_iter().chain(unused).chain([update(updated)]).collect(), id))
+                let unused: Vec<_> = logins::remove_unused_credentials(view, Some(&updated)).collect();
+                Ok((login.into_iter().chain(unused).chain(admission).chain([update(updated)]).collect(), id))
             })
             .await?;
         Ok(UpdateServiceResponse { service: self.stored_service(&id) })
@@ -168,7 +121,7 @@ impl ControlService {
                 let mut service = Service::clone(&*refs::resolve_service(view, &request.r#ref)?);
                 let id = service.id.clone();
                 service.pending_delete = true;
-                let mut actions: Vec<_> = logins::remove_unused_credentials(view, &service).collect();
+                let mut actions: Vec<_> = logins::remove_unused_credentials(view, Some(&service)).collect();
                 actions.push(update(service));
                 Ok((actions, id))
             })
@@ -263,6 +216,68 @@ impl ControlService {
         Ok(self.logs.service_logs(&target, options, last)?.map_ok(written).boxed())
     }
 
+    /// Validates a service that is to be created, and allocates its endpoint. For `peers`, see [`Self::check_routes`].
+    pub(super) fn new_service(
+        &self,
+        view: &View,
+        id: &str,
+        mut spec: ServiceSpec,
+        peers: &BTreeSet<String>,
+    ) -> Result<Service, Error> {
+        spec::check_service(view, &mut spec, None)?;
+        check_name_unused(view, &spec)?;
+        let now_ns = self.surroundings.clock.now_ns();
+        // Stored explicitly, so that services created by an older release keep their behaviour.
+        if self.store.level() >= BACK_OFF_SINCE {
+            let restart = spec.task.restart.get_or_insert_default();
+            restart.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
+        }
+        let mut service = Service { id: id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
+        start_or_schedule_job(&mut service, None, false, now_ns);
+        let route_ports = self.check_routes(view, &service, peers)?;
+
+        let mut cache = self.trial_addresses.as_ref().map(|cache| cache.lock().unwrap_or_else(PoisonError::into_inner));
+        with_allocated_endpoint(
+            view,
+            service,
+            route_ports,
+            cache.as_deref_mut().unwrap_or(&mut AddressCache::default()),
+        )
+    }
+
+    /// Checks the routes of an updated service, allocates its endpoint, and starts it if it is a job.
+    pub(super) fn finish_update(
+        &self,
+        view: &View,
+        stored: &Service,
+        updated: Service,
+        request: &UpdateServiceRequest,
+        peers: &BTreeSet<String>,
+    ) -> Result<Service, Error> {
+        let now_ns = self.surroundings.clock.now_ns();
+        let is_reached_as_before = stored.endpoint.is_some()
+            && stored.spec.endpoint == updated.spec.endpoint
+            && stored.spec.task.networks == updated.spec.task.networks;
+        let refused = |error: Error| {
+            if request.abort || request.rollback { rollback_error(stored, &error) } else { error }
+        };
+        let route_ports = self.check_routes(view, &updated, peers).map_err(refused)?;
+        let mut updated = if is_reached_as_before && route_ports == stored.route_ports() {
+            updated
+        } else {
+            with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default()).map_err(refused)?
+        };
+        // What was forced once is not forced again by going back to it.
+        let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
+        if is_forced {
+            check_job_overlap_policy(view, &updated)?;
+        }
+        if !request.only_logs_in || updated.spec != stored.spec {
+            start_or_schedule_job(&mut updated, Some(stored), is_forced, now_ns);
+        }
+        Ok(updated)
+    }
+
     fn stored_service(&self, id: &str) -> Option<api::Service> {
         self.store.view().services().get(id).map(|service| Service::clone(service).into())
     }
@@ -278,6 +293,17 @@ fn with_allocated_endpoint(
     let endpoint = allocator::endpoint(view, &service, route_ports, cache).map_err(Error::conflict)?;
     // A network that is just being made has no addresses yet: the allocator gives them once it has.
     Ok(Service { endpoint: endpoint.or(service.endpoint), allocation_error: String::new(), ..service })
+}
+
+/// Refuses a change that was planned against an earlier spec.
+pub(super) fn check_spec_is_current(stored: &Service, version: u64) -> Result<(), Error> {
+    // What the system wrote since is no reason to refuse: the specification is still the one that was read.
+    // Services that an earlier release carried into a new log name versions of the older one's, greater than all.
+    let read_since = stored.spec_version.min(stored.meta.version)..=stored.meta.version;
+    if !read_since.contains(&version) {
+        return Err(out_of_sequence_error(&format!("service {}", stored.name())));
+    }
+    Ok(())
 }
 
 fn check_name_unused(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
@@ -331,7 +357,12 @@ fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
     Some(latest.id.to_string())
 }
 
-fn apply_spec_update(view: &View, stored: &Service, mut wanted: ServiceSpec, now_ns: i64) -> Result<Service, Error> {
+pub(super) fn apply_spec_update(
+    view: &View,
+    stored: &Service,
+    mut wanted: ServiceSpec,
+    now_ns: i64,
+) -> Result<Service, Error> {
     spec::check_service(view, &mut wanted, Some(&stored.id))?;
     let previous = &stored.spec;
     let kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());

@@ -61,7 +61,7 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
         }
     };
     let is_lost = |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.is_down());
-    let runs = |task: &&Arc<Task>| task.state() == TaskState::Running;
+    let runs = |task: &&Arc<Task>| task.state() == TaskState::Running || crate::one_off::awaits_client(task);
     let is_doubted =
         |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.status.state != NodeState::Ready);
     let order = |task: &Task| (is_lost(task), is_doubted(task), task.desired_state > TaskState::Running, task.slot);

@@ -19,6 +19,8 @@ use crate::store::{View, update};
 
 /// How many versions are retained. Older ones are kept in addition if a task or a service's rollback spec uses them.
 const VERSIONS_MAX: usize = 5;
+/// The total size of the versions of one secret or config that releases keep.
+const RELEASE_VERSIONS_BYTES_MAX: usize = 2 << 20;
 
 impl ControlService {
     pub(super) async fn update_blob(
@@ -26,6 +28,10 @@ impl ControlService {
         request: Request<UpdateBlobRequest>,
     ) -> Result<SetBlobVersionResponse, Error> {
         let request = request.into_inner();
+        self.decide_and_commit(|view| self.decide_blob_update(view, &request)).await.map(VersionResult::into)
+    }
+
+    pub(super) fn decide_blob_update(&self, view: &View, request: &UpdateBlobRequest) -> Result<VersionChange, Error> {
         let kind = request.kind();
         let keeps_data = request.annotations.is_some() && request.data.is_empty();
         request.annotations.iter().try_for_each(|labels| spec::check_encoded_size("a secret or a config", labels))?;
@@ -38,37 +44,33 @@ impl ControlService {
                 format!("invalid on-change {on_change:?}: use restart, signal=NAME, such as signal=HUP, or none");
             return Err(Error::bad_argument(words));
         }
-        self.decide_and_commit(|view| {
-            let now_ns = self.surroundings.clock.now_ns();
-            if kind == BlobKind::Login && !keeps_data {
-                return Ok((
-                    logins::update_registry_password(view, &request.r#ref, &request.data, now_ns)?,
-                    VersionResult::default(),
-                ));
+        let now_ns = self.surroundings.clock.now_ns();
+        if kind == BlobKind::Login && !keeps_data {
+            return Ok((
+                logins::update_registry_password(view, &request.r#ref, &request.data, now_ns)?,
+                VersionResult::default(),
+            ));
+        }
+        let stored = refs::resolve_secret_or_config(view, kind, &request.r#ref)?;
+        if ![0, stored.meta.version].contains(&request.seen_version) {
+            return Err(out_of_sequence_error(&format!("{kind} {}", stored.name())));
+        }
+        let mut blob = with_new_labels(&stored, request.annotations.as_ref())?;
+        if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
+            if request.annotations.is_none() {
+                return Ok(reapply_version(view, blob, &request.except_service_ids, now_ns));
             }
-            let stored = refs::resolve_secret_or_config(view, kind, &request.r#ref)?;
-            if ![0, stored.meta.version].contains(&request.seen_version) {
-                return Err(out_of_sequence_error(&format!("{kind} {}", stored.name())));
-            }
-            let mut blob = with_new_labels(&stored, request.annotations.as_ref())?;
-            if keeps_data || blob.version(blob.version).is_some_and(|present| present.data == request.data) {
-                if request.annotations.is_none() {
-                    return Ok(reapply_version(view, blob, &request.except_service_ids, now_ns));
-                }
-                let (mut actions, answer) = empty_version_change(&blob);
-                actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
-                return Ok((actions, answer));
-            }
-            super::backups::check_not_a_repository_password(view, &blob)?;
-            let number = blob.versions.last().map_or(0, |last| last.number) + 1;
-            blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
-            (blob.version, blob.on_change) = (number, on_change.clone());
-            check_env_references(view, &blob, &request.except_service_ids)?;
-            self.check_secret_fits_routes(view, &blob, &request.except_service_ids)?;
-            Ok(activate_version(view, blob, true, &request.except_service_ids, now_ns))
-        })
-        .await
-        .map(VersionResult::into)
+            let (mut actions, answer) = empty_version_change(&blob);
+            actions.extend((blob.annotations != stored.annotations).then(|| update(blob)));
+            return Ok((actions, answer));
+        }
+        super::backups::check_not_a_repository_password(view, &blob)?;
+        let number = blob.versions.last().map_or(0, |last| last.number) + 1;
+        blob.versions.push(BlobVersion { number, created_at_ns: now_ns, data: request.data.clone() });
+        (blob.version, blob.on_change) = (number, on_change.clone());
+        check_env_references(view, &blob, &request.except_service_ids)?;
+        self.check_secret_fits_routes(view, &blob, &request.except_service_ids)?;
+        Ok(activate_version(view, blob, true, &request.except_service_ids, now_ns))
     }
 
     pub(super) async fn roll_back_blob(
@@ -76,20 +78,26 @@ impl ControlService {
         request: Request<RollBackBlobRequest>,
     ) -> Result<SetBlobVersionResponse, Error> {
         let request = request.into_inner();
-        self.decide_and_commit(|view| {
-            let now_ns = self.surroundings.clock.now_ns();
-            let mut blob = Blob::clone(&*refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?);
-            let number = resolve_rollback_version(&blob, request.version)?;
-            if number == blob.version {
-                return Ok(reapply_version(view, blob, &[], now_ns));
-            }
-            (blob.version, blob.on_change) = (number, String::new());
-            check_env_references(view, &blob, &[])?;
-            self.check_secret_fits_routes(view, &blob, &[])?;
-            Ok(activate_version(view, blob, true, &[], now_ns))
-        })
-        .await
-        .map(VersionResult::into)
+        self.decide_and_commit(|view| self.decide_blob_rollback(view, &request, &[])).await.map(VersionResult::into)
+    }
+
+    /// The services in `except` keep their versions.
+    pub(super) fn decide_blob_rollback(
+        &self,
+        view: &View,
+        request: &RollBackBlobRequest,
+        except: &[String],
+    ) -> Result<VersionChange, Error> {
+        let now_ns = self.surroundings.clock.now_ns();
+        let mut blob = Blob::clone(&*refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?);
+        let number = resolve_rollback_version(&blob, request.version)?;
+        if number == blob.version {
+            return Ok(reapply_version(view, blob, except, now_ns));
+        }
+        (blob.version, blob.on_change) = (number, String::new());
+        check_env_references(view, &blob, except)?;
+        self.check_secret_fits_routes(view, &blob, except)?;
+        Ok(activate_version(view, blob, true, except, now_ns))
     }
 }
 
@@ -129,7 +137,7 @@ fn resolve_rollback_version(blob: &Blob, wanted: u64) -> Result<u64, Error> {
 
 /// The response, as stored for retried requests.
 #[derive(Default, Serialize, Deserialize)]
-struct VersionResult {
+pub(super) struct VersionResult {
     version: u64,
     service_ids: Vec<String>,
 }
@@ -171,7 +179,8 @@ fn activate_version(view: &View, mut blob: Blob, is_new: bool, except: &[String]
             (reference.version, reference.in_place) =
                 (blob.version, !reference.is_env && is_in_place_on_change(&blob.on_change));
         }
-        let is_excepted = except.iter().any(|id| id == stored.id.as_str());
+        let is_excepted =
+            except.iter().any(|id| id == stored.id.as_str()) || crate::one_off::is_one_off(&stored.spec.annotations);
         if !has_other || is_excepted {
             if is_new && !is_excepted && reports_template_errors(view, stored, &blob) {
                 answer.service_ids.push(stored.id.to_string());
@@ -189,6 +198,14 @@ fn activate_version(view: &View, mut blob: Blob, is_new: bool, except: &[String]
         answer.service_ids.extend((!service.spec.mode.is_job()).then(|| service.id.to_string()));
         actions.push(update(service));
     }
+    // The history of a large config must not outgrow a Raft entry: its oldest versions go first.
+    let (kept, mut bytes) = (view.versions_kept_by_releases(&blob.id), 0);
+    let newest_first = blob.versions.iter().rev().filter(|version| kept.contains(&version.number));
+    let fitting = newest_first.take_while(|version| {
+        bytes += version.data.len();
+        bytes <= RELEASE_VERSIONS_BYTES_MAX
+    });
+    needed.extend(fitting.map(|version| version.number));
     let old = blob.versions.len().saturating_sub(VERSIONS_MAX);
     let mut index = 0;
     blob.versions.retain(|version| {

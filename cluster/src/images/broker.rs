@@ -50,7 +50,8 @@ impl Broker {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
         let tasks = view.tasks().values().filter(|task| task.is_desired_to_run());
         let containers = specs.map(|spec| &spec.task.container).chain(tasks.map(|task| &task.spec.container));
-        let names: BTreeSet<&String> = containers.flat_map(container_image_names).collect();
+        let names: BTreeSet<&String> =
+            containers.flat_map(container_image_names).chain(view.release_images()).collect();
         Ok(ServiceImages { names: names.into_iter().cloned().collect() })
     }
 
@@ -90,7 +91,8 @@ fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
 fn sort_used_images_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
     if told.images.len().max(told.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
-        let used: BTreeSet<&str> = specs.flat_map(|spec| container_image_digests(&spec.task.container)).collect();
+        let mut used: BTreeSet<&str> = specs.flat_map(|spec| container_image_digests(&spec.task.container)).collect();
+        used.extend(view.release_images().into_iter().filter_map(|name| pinned_image_digest(name)));
         told.images.sort_by_key(|image| !used.contains(image.as_str()));
         told.tagged.sort_by_key(|image| !used.contains(image.digest.as_str()));
     }

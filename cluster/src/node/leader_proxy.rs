@@ -431,6 +431,7 @@ impl ForwardFailure {
             || call.path.starts_with("/skep.v1.Control/")
             || call.path.starts_with("/skep.v1.VolumeControl/")
             || call.path.starts_with("/skep.v1.BackupControl/")
+            || call.path.starts_with("/skep.v1.ReleaseControl/")
             || call.path.starts_with("/skep.v1.Routes/")
             || call.path.starts_with("/skep.v1.RouteKeys/")
     }
@@ -451,12 +452,15 @@ fn is_streaming_method(path: &str) -> bool {
 /// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
 /// requests that nodes make themselves are not checked.
 fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
-    let services = ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.BackupControl/"];
+    let services =
+        ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.BackupControl/", "/skep.v1.ReleaseControl/"];
     match services.iter().find_map(|service| path.strip_prefix(service)).unwrap_or_default() {
         "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(framed),
         "RemoveSnapshots" => has_unknown_fields::<api::RemoveSnapshotsRequest>(framed),
         "ResumeBackups" => has_unknown_fields::<api::ResumeBackupsRequest>(framed),
         "StartCheck" => has_unknown_fields::<api::StartCheckRequest>(framed),
+        "StartRelease" => has_unknown_fields::<api::StartReleaseRequest>(framed),
+        "RemoveReleases" => has_unknown_fields::<api::RemoveReleasesRequest>(framed),
         "StartRestore" => has_unknown_fields::<api::StartRestoreRequest>(framed),
         "StartVerification" => has_unknown_fields::<api::StartVerificationRequest>(framed),
         "PutBackupTarget" => has_unknown_fields::<api::PutBackupTargetRequest>(framed),

@@ -318,12 +318,14 @@ impl SocketRouter {
                 Err(never) => match never {},
             };
         }
-        let attachment =
-            ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment"].iter().any(|call| path.ends_with(call));
+        let is_for_workers = ["/CreateAttachment", "/UpdateAttachment", "/RemoveAttachment", "/ListReleaseImages"]
+            .iter()
+            .any(|call| path.ends_with(call));
         let is_control = [
             "/skep.v1.Control/",
             "/skep.v1.VolumeControl/",
             "/skep.v1.BackupControl/",
+            "/skep.v1.ReleaseControl/",
             "/skep.v1.Routes/",
             "/skep.v1.RouteKeys/",
             "/skep.v1.Images/",
@@ -374,7 +376,7 @@ impl SocketRouter {
                 Err(never) => match never {},
             };
         }
-        if !attachment {
+        if !is_for_workers {
             let hindered = active.manager_error();
             return Err(error_status(ErrorKind::NotAManager, hindered.as_deref().unwrap_or(NO_MANAGER)));
         }

@@ -26,6 +26,7 @@ use crate::api::images_server::ImagesServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
+use crate::api::release_control_server::ReleaseControlServer;
 use crate::api::route_keys_server::RouteKeysServer;
 use crate::api::routes_server::RoutesServer;
 use crate::api::volume_control_server::VolumeControlServer;
@@ -554,6 +555,7 @@ fn start_reconcilers(
         }
     });
     tasks.spawn("control API", control.clone().resolve_proposals_until_stopped());
+    tasks.spawn("release driver", control.release_driver().run());
     tasks.spawn("log broker", {
         let logs = logs.clone();
         async move { logs.wait_for_shutdown().await }
@@ -568,6 +570,7 @@ fn start_reconcilers(
         .add_service(RoutesServer::new(control.clone()))
         .add_service(RouteKeysServer::new(route_keys))
         .add_service(BackupControlServer::new(control.clone()))
+        .add_service(ReleaseControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))

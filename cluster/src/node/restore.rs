@@ -14,6 +14,7 @@ use super::{NodeConfig, NodeError, bootstrap};
 use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
 use crate::ca::{self, IssuedCertificate};
 use crate::model::{Node, NodeRole, NodeSpec};
+use crate::releases::history::abort_saved_releases;
 use crate::store::{View, create, update};
 use crate::transport::Caller;
 use crate::volumes::distrust_saved_volumes;
@@ -55,7 +56,10 @@ pub(super) async fn restore_swarm_from_backup(
         }
         None => create(new),
     };
-    let actions = std::iter::once(action).chain(distrust_saved_volumes(&view, now_ns)).collect();
+    let actions = std::iter::once(action)
+        .chain(distrust_saved_volumes(&view, now_ns))
+        .chain(abort_saved_releases(&view, now_ns))
+        .collect();
     let joins = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
     let joined = view.apply_transaction(&joins, view.version() + 1);
     joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;

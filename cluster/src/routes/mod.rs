@@ -19,6 +19,8 @@ use crate::store::{Table, View};
 pub(crate) struct RouteResolver {
     services: Table<ServiceId, Service>,
     traefik_labels: bool,
+    /// The IDs of the services that count as the newest, because they are taking over a route.
+    standby: BTreeSet<String>,
     /// Also of services without routes, which a forward-auth URL may name.
     declarations: BTreeMap<ServiceId, (Arc<Service>, Declaration)>,
     resolved: Arc<Resolved>,
@@ -51,12 +53,14 @@ impl RouteResolver {
 
     fn resolve_services(&mut self, view: &View, services: Table<ServiceId, Service>) -> Arc<Resolved> {
         let has_same_setting = self.traefik_labels == view.reads_traefik_labels();
-        if has_same_setting && self.services.ptr_eq(&services) {
+        let standby = view.standby_services();
+        if has_same_setting && self.standby == standby && self.services.ptr_eq(&services) {
             return self.resolved.clone();
         }
         let count = self.declarations.len();
         self.declarations.retain(|id, _| services.get(id).is_some_and(|service| !service.pending_delete));
-        let mut has_changed = self.declarations.len() != count;
+        let mut has_changed = self.declarations.len() != count || self.standby != standby;
+        self.standby = standby;
         for service in services.values().filter(|service| !service.pending_delete) {
             let known = self.declarations.get(&service.id);
             if has_same_setting && known.is_some_and(|(old, _)| Arc::ptr_eq(old, service)) {
@@ -70,7 +74,7 @@ impl RouteResolver {
         (self.services, self.traefik_labels) = (services, view.reads_traefik_labels());
         if has_changed {
             let mut all: Vec<_> = self.declarations.values().collect();
-            all.sort_by_key(|(service, _)| age_order(service));
+            all.sort_by_key(|(service, _)| (self.standby.contains(service.id.as_str()), age_order(service)));
             let oldest_first: Vec<_> = all.into_iter().map(|(_, declaration)| declaration).collect();
             self.resolved = Arc::new(skep_routes::resolve(&oldest_first));
         }

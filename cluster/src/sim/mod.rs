@@ -15,6 +15,8 @@ pub use world::{SECOND, World};
 #[cfg(test)]
 mod addresses;
 #[cfg(test)]
+mod admission;
+#[cfg(test)]
 mod canary;
 #[cfg(test)]
 mod clocks;
@@ -48,6 +50,10 @@ mod placement;
 mod platform;
 #[cfg(test)]
 mod programs;
+#[cfg(test)]
+mod release_stages;
+#[cfg(test)]
+mod releases;
 #[cfg(test)]
 mod routes;
 #[cfg(test)]

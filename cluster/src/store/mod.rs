@@ -1,5 +1,6 @@
 //! The replicated state: [`View`] is an immutable snapshot, changed only by committed raft entries.
 
+mod admission;
 mod batch;
 mod change_log;
 mod debounce_bypass;
@@ -10,6 +11,7 @@ mod names;
 mod queries;
 mod reader;
 mod records;
+pub(crate) mod releases;
 mod requests;
 mod routes;
 mod schema_version;
@@ -27,6 +29,7 @@ pub(crate) use self::schema_version::{
     LEVEL, UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers, require_min_schema_level,
     schema_level, unsupported_field_per_level,
 };
+pub(crate) use admission::{AdmissionState, WAITS_FOR_SERVICE};
 pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;
 pub(crate) use reader::{ChangeReader, ViewChanges};

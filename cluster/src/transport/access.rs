@@ -44,6 +44,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "Session" | "Heartbeat" | "Assignments" | "UpdateTaskStatus" | "Applied" | "Drained" | "TellUsage"
             | "SignOff",
         )
+        | ("ReleaseControl", "ListReleaseImages")
         | ("Connectivity", "ProbeCaller")
         | ("LogBroker", "ListenSubscriptions" | "PublishLogs" | "ServeTunnel")
         | ("Control", "CreateAttachment" | "UpdateAttachment" | "RemoveAttachment") => {
@@ -66,6 +67,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
         )
         | ("Routes", "ListRoutes")
+        | ("ReleaseControl", "GetRelease" | "ListReleases")
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
             (Access::Manager, HandledBy::Leader, Failover::AnyManager)
         }
@@ -82,6 +84,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         | ("VolumeControl", "PutBackupTarget" | "RemoveBackupTarget" | "ListBackups")
         | ("BackupControl", "ListCatalog" | "StartRestore" | "StartCheck" | "StartVerification")
         | ("BackupControl", "DescribeOperation" | "RemoveSnapshots" | "ResumeBackups" | "AcceptLoss")
+        | ("ReleaseControl", "StartRelease" | "RemoveReleases" | "CheckServices")
         | ("Routes", "GetRouteCa" | "RetryCertificate")
         | ("RouteKeys", "ListRouteKeys" | "RenewRouteKey" | "RevokeRouteKey" | "WaitForProxies")
         | ("RouteKeys", "RotateRouteCa" | "DeactivateAcmeAccount") => {
@@ -144,6 +147,7 @@ mod tests {
         assert!(worker("/skep.v1.LogBroker/ServeTunnel") && !worker("/skep.v1.Control/OpenTunnel"));
         assert!(!worker("/skep.v1.Routes/ListRoutes") && !worker("/skep.v1.Routes/RetryCertificate"));
         assert!(!worker("/skep.v1.BackupControl/StartVerification") && !worker("/skep.v1.RouteKeys/RotateRouteCa"));
+        assert!(worker("/skep.v1.ReleaseControl/ListReleaseImages") && !worker("/skep.v1.ReleaseControl/GetRelease"));
         assert!(!worker("/skep.v1.Raft/Vote") && !worker("/skep.v1.Control/GetCluster"));
         assert!(!worker("/skep.v1.RaftMembership/JoinRaft") && !worker("/skep.v1.RaftMembership/TakeOver"));
     }

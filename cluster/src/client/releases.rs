@@ -1,0 +1,29 @@
+//! Calls about stack releases.
+
+use futures::future::BoxFuture;
+
+use super::volumes::{calls, unwrap_response};
+use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::release_control_client::ReleaseControlClient;
+use crate::api::{
+    CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListReleaseImagesRequest,
+    ListReleaseImagesResponse, ListReleasesRequest, ListReleasesResponse, Release, RemoveReleasesRequest,
+    RemoveReleasesResponse, StartReleaseRequest,
+};
+use crate::error::Error;
+
+calls! {
+    ReleaseControlClient:
+    /// Validates a stack's changes, and makes those whose conditions are met. The leader makes the others later.
+    start_release(StartReleaseRequest) -> Release;
+    /// One release of a stack, by its number.
+    get_release(GetReleaseRequest) -> GetReleaseResponse;
+    /// The releases of a stack, oldest first.
+    list_releases(ListReleasesRequest) -> ListReleasesResponse;
+    /// Stops a stack's running release, and deletes its history.
+    remove_releases(RemoveReleasesRequest) -> RemoveReleasesResponse;
+    /// The images of running releases, and of those that a rollback can return to. Workers may call this too.
+    list_release_images(ListReleaseImagesRequest) -> ListReleaseImagesResponse;
+    /// Judges services as a release does.
+    check_services(CheckServicesRequest) -> CheckServicesResponse;
+}

@@ -1,0 +1,173 @@
+//! Runs on the leader: commits the passes over active releases, probes their routes, and removes the histories of
+//! stacks that are gone.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use skep_common::ErrorKind;
+use skep_common::duration::{SECOND_NS, nanoseconds};
+
+use super::ControlService;
+use crate::api::{Release, ServiceCheck, StoreAction};
+use crate::error::Error;
+use crate::releases::{Monitor, finished_standbys, history, probe};
+use crate::store::View;
+use crate::store::releases::is_active;
+
+/// Bounds the cost of the passes while the store is busy.
+const PASS_INTERVAL: Duration = Duration::from_millis(40);
+const RETRY_NS: i64 = SECOND_NS / 2;
+/// The history of a removed stack stays this long, since a client may still wait for its last release.
+const REMOVAL_DELAY_NS: i64 = 30 * SECOND_NS;
+
+/// A release's ID, a service's ID and spec version, and the result.
+type ProbeOutcome = (String, (String, u64), ServiceCheck);
+
+pub(crate) struct ReleaseDriver {
+    control: ControlService,
+    /// The origin of the monotonic times.
+    epoch: Instant,
+    probes_routes: bool,
+    /// By release ID.
+    monitors: BTreeMap<String, Monitor>,
+    /// When the history of a removed stack is due, by the ID of its latest release.
+    removals: BTreeMap<String, i64>,
+}
+
+impl ControlService {
+    pub(crate) fn release_driver(&self) -> ReleaseDriver {
+        ReleaseDriver {
+            control: self.clone(),
+            epoch: self.surroundings.clock.instant(),
+            probes_routes: false,
+            monitors: BTreeMap::new(),
+            removals: BTreeMap::new(),
+        }
+    }
+
+    /// Takes no lock and asks no other manager if there is nothing to commit.
+    async fn commit_if_needed(&self, decide: impl Fn(&View) -> Vec<StoreAction> + Send + Sync) -> Result<(), Error> {
+        if decide(&self.store.view()).is_empty() {
+            return Ok(());
+        }
+        self.decide_and_commit(|view| Ok((decide(view), ()))).await
+    }
+}
+
+impl ReleaseDriver {
+    /// Runs until the leader's term ends.
+    pub(crate) async fn run(mut self) {
+        self.probes_routes = true;
+        self.control.stop.clone().run_until_cancelled(self.run_passes()).await;
+    }
+
+    async fn run_passes(&mut self) {
+        let clock = self.control.surroundings.clock.clone();
+        let mut views = self.control.store.watch();
+        let mut probes = FuturesUnordered::new();
+        loop {
+            views.mark_unchanged();
+            let began = clock.instant();
+            let wake_at_ns = self.step().await;
+            probes.extend(self.start_probes());
+            clock
+                .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(began).min(10 * PASS_INTERVAL)))
+                .await;
+            let delay = wake_at_ns.map(|at_ns| Duration::from_nanos((at_ns - self.now_ns()).max(0).unsigned_abs()));
+            // Cancel safe: the probes stay in their set.
+            let mut finished = tokio::select! {
+                biased;
+                Some(outcome) = probes.next() => Some(outcome),
+                changed = views.changed() => if changed.is_err() { return } else { None },
+                () = clock.sleep(delay.unwrap_or_default()), if delay.is_some() => None,
+            };
+            while let Some((release_id, key, result)) = finished {
+                let now_ns = self.now_ns();
+                if let Some(monitor) = self.monitors.get_mut(&release_id) {
+                    monitor.record_probe(&key, result, now_ns);
+                }
+                finished = probes.next().now_or_never().flatten();
+            }
+        }
+    }
+
+    fn now_ns(&self) -> i64 {
+        nanoseconds(self.control.surroundings.clock.instant().saturating_duration_since(self.epoch))
+    }
+
+    /// Makes one pass over every stack. Returns when the next is due if the store does not change.
+    pub(crate) async fn step(&mut self) -> Option<i64> {
+        let view = self.control.store.view();
+        let (mut monitors, removals) = (std::mem::take(&mut self.monitors), std::mem::take(&mut self.removals));
+        let mut errors = Vec::new();
+        for release in Vec::from_iter(view.latest_releases()) {
+            if is_active(release) {
+                let known = monitors.remove(&release.id).filter(|monitor| monitor.is_for(release));
+                let mut monitor = known.unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.probes_routes));
+                errors.extend(self.advance(release, &mut monitor).await.err());
+                self.monitors.insert(release.id.clone(), monitor);
+            } else if history::is_stack_removed(&view, release) {
+                let due_ns = removals.get(&release.id).copied().unwrap_or(self.now_ns() + REMOVAL_DELAY_NS);
+                if due_ns <= self.now_ns() {
+                    errors.extend(self.remove_history(release).await.err());
+                } else {
+                    self.removals.insert(release.id.clone(), due_ns);
+                }
+            }
+        }
+        errors.extend(self.control.commit_if_needed(|view| finished_standbys(&self.control, view)).await.err());
+        if let Some(error) = errors.first() {
+            tracing::warn!(%error, "cannot store the progress of a release; retrying");
+            return Some(self.now_ns() + RETRY_NS);
+        }
+        self.monitors.values().filter_map(Monitor::wake_at_ns).chain(self.removals.values().copied()).min()
+    }
+
+    async fn advance(&self, release: &Release, monitor: &mut Monitor) -> Result<(), Error> {
+        let (control, stack) = (&self.control, &release.stack);
+        monitor.set_time(self.now_ns());
+        if control.decide_release_pass(&control.store.view(), stack, monitor).0.is_empty() {
+            return Ok(());
+        }
+        match control.commit_release_pass(stack, monitor).await {
+            // The store will never accept this commit.
+            Err(error) if error.kind() == ErrorKind::BadArgument => {
+                let abort = |view: &View| match view.latest_release(stack) == Some(release) {
+                    true => history::abort_release(view, release, error.message(), control.surroundings.clock.now_ns()),
+                    false => Vec::new(),
+                };
+                control.commit_if_needed(abort).await
+            }
+            outcome => outcome.map(drop),
+        }
+    }
+
+    async fn remove_history(&self, latest: &Release) -> Result<(), Error> {
+        let decide = |view: &View| match view.latest_release(&latest.stack) == Some(latest) {
+            true => self.control.remove_history(view, &latest.stack),
+            false => Vec::new(),
+        };
+        self.control.commit_if_needed(decide).await
+    }
+
+    fn start_probes(&mut self) -> Vec<BoxFuture<'static, ProbeOutcome>> {
+        let view = self.control.store.view();
+        let mut probes = Vec::new();
+        for release in view.latest_releases() {
+            let grace_ns = release.options.as_ref().map_or(0, |options| options.progress_timeout_ns);
+            for (key, check) in self.monitors.get_mut(&release.id).into_iter().flat_map(Monitor::take_probe_requests) {
+                let Some(service) = view.services().get(key.0.as_str()).cloned() else { continue };
+                let (control, view, release_id) = (self.control.clone(), view.clone(), release.id.clone());
+                let probe = async move {
+                    let clock = control.surroundings.clock.as_ref();
+                    (release_id, key, probe::probe_routes(&control.logs, clock, &view, &service, check, grace_ns).await)
+                };
+                probes.push(probe.boxed());
+            }
+        }
+        probes
+    }
+}

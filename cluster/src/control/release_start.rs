@@ -1,0 +1,243 @@
+//! `StartRelease`: checks the request, and commits its networks, secrets and configs together with the release.
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::releases::find_release;
+use super::services::check_spec_is_current;
+use super::{ControlService, idempotency, logins, networks, propose_error_to_api, refs, secrets, spec};
+use crate::allocator;
+use crate::api::trial::Change;
+use crate::api::{
+    self, CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, StartReleaseRequest, StoreAction,
+    UpdateBlobRequest,
+};
+use crate::error::Error;
+use crate::model::ServiceSpec;
+use crate::releases::{self, Draft, Monitor, ServiceChange, Start, Validator, step_error};
+use crate::store::{RECORDS_SINCE, View, create, require_min_schema_level};
+
+const CHANGES_MAX: usize = 10_000;
+const STACK_NAME_BYTES_MAX: usize = 255;
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// Secrets and configs that are larger together, with their stored versions, are committed before the release.
+const BLOB_BYTES_MAX: usize = 2 << 20;
+
+/// A change of a secret or config.
+#[derive(Clone, Copy)]
+enum BlobChange<'a> {
+    Restore(&'a ReleaseBlob),
+    Create(&'a api::CreateBlobRequest),
+    Update(&'a UpdateBlobRequest),
+}
+
+fn changes(request: &StartReleaseRequest) -> impl Iterator<Item = &Change> {
+    request.changes.iter().filter_map(|trial| trial.change.as_ref())
+}
+
+fn blob_changes(request: &StartReleaseRequest) -> Vec<BlobChange<'_>> {
+    let listed = changes(request).filter_map(|change| match change {
+        Change::CreateBlob(request) => Some(BlobChange::Create(request)),
+        Change::UpdateBlob(request) => Some(BlobChange::Update(request)),
+        _ => None,
+    });
+    request.restored_blobs.iter().map(BlobChange::Restore).chain(listed).collect()
+}
+
+fn check_request(request: &StartReleaseRequest) -> Result<(), Error> {
+    let (stack, options) = (&request.stack, request.options.clone().unwrap_or_default());
+    let has_flags = |change: &Change| matches!(change, Change::UpdateService(it) if it.rollback || it.promote || it.abort || it.scales || it.only_logs_in);
+    let reason = if stack.is_empty() || stack.len() > STACK_NAME_BYTES_MAX || stack.contains('/') {
+        format!("a stack's name must have 1 to {STACK_NAME_BYTES_MAX} bytes, and no slash")
+    } else if request.changes.len() + request.unchanged_service_ids.len() + request.restored_blobs.len() > CHANGES_MAX {
+        format!("a release may have at most {CHANGES_MAX} objects: split the stack")
+    } else if options.message.len() + options.account.len() > MESSAGE_BYTES_MAX {
+        format!("a release's message may have at most {MESSAGE_BYTES_MAX} bytes")
+    } else if options.timeout_ns < 0 || options.progress_timeout_ns < 0 {
+        "a release's timeouts cannot be negative".to_owned()
+    } else if changes(request).any(has_flags) {
+        "a release can update a service only by giving it a specification".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::bad_argument(reason))
+}
+
+impl ControlService {
+    pub(super) async fn start_release(&self, request: StartReleaseRequest) -> Result<Release, Error> {
+        check_request(&request)?;
+        let view = self.read_linearizable_view().await?;
+        require_min_schema_level(&view, RECORDS_SINCE, "stack releases")
+            .map_err(|error| propose_error_to_api(&error.into()))?;
+        let mut before = None;
+        if !idempotency::was_committed(&view) {
+            self.wait_for_subnets_and_ports(&request).await?;
+            before = idempotency::without_key(self.commit_large_blobs(&request)).await?;
+        }
+        let decide = |view: &View| {
+            let (draft, number) = self.draft_release(view, &request, before.as_deref())?;
+            let is_full = draft.is_full();
+            Ok((draft.into_actions(), (number, is_full)))
+        };
+        let (number, mut has_more) = self.commit_with_allocation_lock(decide).await?;
+        while has_more {
+            let mut monitor = Monitor::new(&find_release(&self.store.view(), &request.stack, number)?, 0, true);
+            has_more = idempotency::without_key(self.commit_release_pass(&request.stack, &mut monitor)).await?;
+        }
+        find_release(&self.store.view(), &request.stack, number)
+    }
+
+    /// Commits one pass over a release. Returns whether it has left steps to the next commit.
+    pub(super) async fn commit_release_pass(&self, stack: &str, monitor: &mut Monitor) -> Result<bool, Error> {
+        self.commit_with_allocation_lock(|view| Ok(self.decide_release_pass(view, stack, monitor))).await
+    }
+
+    pub(super) fn decide_release_pass(
+        &self,
+        view: &View,
+        stack: &str,
+        monitor: &mut Monitor,
+    ) -> (Vec<StoreAction>, bool) {
+        let mut draft = Draft::new(view, self.surroundings.clock.now_ns());
+        releases::advance(self, &mut draft, stack, monitor);
+        let is_full = draft.is_full();
+        (draft.into_actions(), is_full)
+    }
+
+    async fn wait_for_subnets_and_ports(&self, request: &StartReleaseRequest) -> Result<(), Error> {
+        for change in changes(request) {
+            let (spec, id) = match change {
+                Change::CreateService(request) => (&request.spec, None),
+                Change::UpdateService(request) => (&request.spec, Some(request.r#ref.as_str())),
+                Change::CreateNetwork(request) => {
+                    self.wait_for_conflicting_removals(&request.spec.clone().unwrap_or_default().into()).await?;
+                    continue;
+                }
+                _ => continue,
+            };
+            self.wait_for_free_ports(&ServiceSpec::from(spec.clone().unwrap_or_default()).endpoint.ports, id).await;
+        }
+        Ok(())
+    }
+
+    /// Commits the secrets and configs one by one if they are too large for the release's commit, once the whole
+    /// release has been validated. Returns the state before that.
+    async fn commit_large_blobs(&self, request: &StartReleaseRequest) -> Result<Option<Arc<View>>, Error> {
+        let view = self.store.view();
+        let blobs = blob_changes(request);
+        let actions = blobs.iter().flat_map(|change| self.decide_blob_change(&view, request, *change)).flatten();
+        if actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
+            return Ok(None);
+        }
+        self.draft_release(&view, request, None)?;
+        for change in blobs {
+            self.decide_and_commit(|view| Ok((self.decide_blob_change(view, request, change)?, ()))).await?;
+        }
+        Ok(Some(view))
+    }
+
+    /// `before` is the earlier state if the secrets and configs are committed already.
+    fn draft_release(
+        &self,
+        view: &View,
+        request: &StartReleaseRequest,
+        before: Option<&View>,
+    ) -> Result<(Draft, u64), Error> {
+        let mut draft = Draft::new(view, self.surroundings.clock.now_ns());
+        let mut services = Vec::new();
+        for change in changes(request) {
+            services.extend(self.read_service_change(&mut draft, change)?);
+            if let Change::CreateNetwork(request) = change {
+                let name = name_of(request.spec.as_ref().and_then(|spec| spec.annotations.as_ref()));
+                self.draft_network(&mut draft, request).map_err(|error| step_error("create network", name, &error))?;
+            }
+        }
+        for id in &request.unchanged_service_ids {
+            let service = refs::resolve_service(view, id)?;
+            request.unchanged_versions.get(id).map_or(Ok(()), |version| check_spec_is_current(&service, *version))?;
+            let (id, spec) = (service.id.to_string(), service.spec.clone());
+            services.push(ServiceChange { id, action: ReleaseAction::Keep, spec });
+        }
+        for change in blob_changes(request).into_iter().filter(|_| before.is_none()) {
+            draft.apply(self.decide_blob_change(draft.view(), request, change)?);
+        }
+        let start = Start { validator: self, request, before: before.unwrap_or(view), changes: services };
+        start.store(&mut draft).map(|number| (draft, number))
+    }
+
+    /// Allocates the subnet too, so that an exhausted pool refuses the release.
+    fn draft_network(&self, draft: &mut Draft, request: &CreateNetworkRequest) -> Result<(), Error> {
+        let id = self.new_id();
+        draft.apply([create(networks::new_network(draft.view(), &id, request)?)]);
+        draft.apply(allocator::allocate_networks(draft.view()));
+        let refused = draft.view().networks().get(id.as_str()).filter(|network| !network.allocation_error.is_empty());
+        refused.map_or(Ok(()), |network| Err(Error::conflict(network.allocation_error.clone())))
+    }
+
+    fn decide_blob_change(
+        &self,
+        view: &View,
+        request: &StartReleaseRequest,
+        change: BlobChange<'_>,
+    ) -> Result<Vec<StoreAction>, Error> {
+        // These services get the new version in their turn, or not at all.
+        let staged = changes(request).filter_map(|change| match change {
+            Change::UpdateService(request) => refs::resolve_service(view, &request.r#ref).ok(),
+            Change::RemoveService(request) => refs::resolve_service(view, &request.r#ref).ok(),
+            _ => None,
+        });
+        let staged = staged.map(|service| service.id.to_string());
+        match change {
+            BlobChange::Restore(blob) => self
+                .restore_blob(view, blob, &Vec::from_iter(staged))
+                .map_err(|error| step_error("restore", &blob.name, &error)),
+            BlobChange::Create(blob) => {
+                self.new_blob(blob.clone()).and_then(|blob| secrets::create_unique_blob(view, &blob)).map_err(|error| {
+                    step_error(&format!("create {}", blob.kind()), name_of(blob.annotations.as_ref()), &error)
+                })
+            }
+            BlobChange::Update(blob) => {
+                let mut blob = blob.clone();
+                blob.except_service_ids.extend(staged);
+                let name = view.blobs().get(blob.r#ref.as_str()).map_or(blob.r#ref.as_str(), |stored| stored.name());
+                let decided = self.decide_blob_update(view, &blob);
+                Ok(decided.map_err(|error| step_error(&format!("update {}", blob.kind()), name, &error))?.0)
+            }
+        }
+    }
+
+    /// Parses a change of a service, and moves its registry password into the store's logins.
+    fn read_service_change(&self, draft: &mut Draft, change: &Change) -> Result<Option<ServiceChange>, Error> {
+        let (step, action, spec, id) = match change {
+            Change::CreateService(request) => {
+                ("create service", ReleaseAction::Create, &request.spec, Ok(self.new_id()))
+            }
+            Change::UpdateService(request) => {
+                let stored = refs::resolve_service(draft.view(), &request.r#ref);
+                let id = stored.and_then(|it| check_spec_is_current(&it, request.version).map(|()| it.id.to_string()));
+                ("update service", ReleaseAction::Update, &request.spec, id)
+            }
+            Change::RemoveService(request) => {
+                // Another client may have removed it meanwhile.
+                let (stored, action) = (refs::resolve_service(draft.view(), &request.r#ref), ReleaseAction::Remove);
+                return Ok(stored.ok().map(|it| ServiceChange {
+                    id: it.id.to_string(),
+                    action,
+                    spec: it.spec.clone(),
+                }));
+            }
+            _ => return Ok(None),
+        };
+        let read = id.and_then(|id| {
+            let mut spec = spec::parse_service_spec(spec.clone().unwrap_or_default())?;
+            draft.apply(logins::store_credentials(draft.view(), &mut spec, || self.new_id(), draft.now_ns())?);
+            Ok(Some(ServiceChange { id, action, spec }))
+        });
+        read.map_err(|error| step_error(step, name_of(spec.as_ref().and_then(|it| it.annotations.as_ref())), &error))
+    }
+}
+
+fn name_of(annotations: Option<&api::Annotations>) -> &str {
+    annotations.map_or("", |annotations| &annotations.name)
+}

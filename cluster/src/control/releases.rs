@@ -1,0 +1,113 @@
+//! The `ReleaseControl` service, and the validation of the changes that releases make.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_routes::Resolved;
+use tonic::{Request, Response, Status};
+
+use super::idempotency::IdempotencyKey;
+use super::volumes::delegate_unary;
+use super::{ControlService, logins};
+use crate::api::release_control_server::ReleaseControl;
+use crate::api::{
+    CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListReleaseImagesRequest,
+    ListReleaseImagesResponse, ListReleasesRequest, ListReleasesResponse, Release, ReleaseBlob, RemoveReleasesRequest,
+    RemoveReleasesResponse, RollBackBlobRequest, StartReleaseRequest, StoreAction, UpdateServiceRequest,
+};
+use crate::error::Error;
+use crate::model::{BlobKind, Service, ServiceSpec};
+use crate::releases::{Draft, Validator, history, probe};
+use crate::store::View;
+use crate::store::releases::release_key;
+
+delegate_unary! {
+    ReleaseControl:
+    start_release(StartReleaseRequest) -> Release;
+    get_release(GetReleaseRequest) -> GetReleaseResponse;
+    list_releases(ListReleasesRequest) -> ListReleasesResponse;
+    remove_releases(RemoveReleasesRequest) -> RemoveReleasesResponse;
+    list_release_images(ListReleaseImagesRequest) -> ListReleaseImagesResponse;
+    check_services(CheckServicesRequest) -> CheckServicesResponse;
+}
+
+pub(super) fn find_release(view: &View, stack: &str, number: u64) -> Result<Release, Error> {
+    view.record(&release_key(stack, number)).cloned().ok_or_else(|| {
+        Error::not_found(format!("stack {stack} has no release {number}: see `skep stack history {stack}`"))
+    })
+}
+
+impl ControlService {
+    async fn get_release(&self, request: GetReleaseRequest) -> Result<GetReleaseResponse, Error> {
+        let GetReleaseRequest { stack, number, with_document } = request;
+        let view = self.read_linearizable_view().await?;
+        let release = Some(find_release(&view, &stack, number)?);
+        let document =
+            if with_document { history::read_data(&view, &release_key(&stack, number))? } else { Vec::new() };
+        Ok(GetReleaseResponse { release, document })
+    }
+
+    async fn list_releases(&self, request: ListReleasesRequest) -> Result<ListReleasesResponse, Error> {
+        let view = self.read_linearizable_view().await?;
+        let all = view.records::<Release>().map(|(_, release)| release);
+        let selected = all.filter(|release| request.stack.is_empty() || release.stack == request.stack);
+        Ok(ListReleasesResponse { releases: selected.cloned().collect() })
+    }
+
+    async fn remove_releases(&self, request: RemoveReleasesRequest) -> Result<RemoveReleasesResponse, Error> {
+        let stack = &request.stack;
+        let decide = |view: &View| Ok((self.remove_history(view, stack), view.releases_of(stack).len() as u64));
+        Ok(RemoveReleasesResponse { count: self.decide_and_commit(decide).await? })
+    }
+
+    /// Removes a stack's releases, and the registry logins that only they have kept.
+    pub(super) fn remove_history(&self, view: &View, stack: &str) -> Vec<StoreAction> {
+        let mut draft = Draft::new(view, self.surroundings.clock.now_ns());
+        draft.apply(history::remove_history(view, stack));
+        draft.apply(self.remove_unused_logins(draft.view()));
+        draft.into_actions()
+    }
+
+    async fn list_release_images(&self, _: ListReleaseImagesRequest) -> Result<ListReleaseImagesResponse, Error> {
+        let view = self.read_linearizable_view().await?;
+        Ok(ListReleaseImagesResponse { images: view.release_images().into_iter().cloned().collect() })
+    }
+
+    async fn check_services(&self, request: CheckServicesRequest) -> Result<CheckServicesResponse, Error> {
+        let view = self.read_linearizable_view().await?;
+        Ok(probe::check_services(&self.logs, self.surroundings.clock.as_ref(), &view, &request).await)
+    }
+}
+
+impl Validator for ControlService {
+    fn with_spec(
+        &self,
+        view: &View,
+        id: &str,
+        mut spec: ServiceSpec,
+        peers: &BTreeSet<String>,
+    ) -> Result<Service, Error> {
+        logins::forget_unusable_login(view, &mut spec);
+        let Some(stored) = view.services().get(id) else { return self.new_service(view, id, spec, peers) };
+        let updated = super::services::apply_spec_update(view, stored, spec, self.surroundings.clock.now_ns())?;
+        self.finish_update(view, stored, updated, &UpdateServiceRequest::default(), peers)
+    }
+
+    fn restore_blob(&self, view: &View, blob: &ReleaseBlob, except: &[String]) -> Result<Vec<StoreAction>, Error> {
+        let kind = if blob.is_secret { BlobKind::Secret } else { BlobKind::Config };
+        let request = RollBackBlobRequest { kind: kind.into(), r#ref: blob.id.clone(), version: blob.version };
+        Ok(self.decide_blob_rollback(view, &request, except)?.0)
+    }
+
+    fn remove_unused_logins(&self, view: &View) -> Vec<StoreAction> {
+        logins::remove_unused_credentials(view, None).collect()
+    }
+
+    fn resolve_routes(&self, view: &View) -> Arc<Resolved> {
+        self.route_resolver().resolve(view)
+    }
+
+    fn new_id(&self) -> String {
+        self.surroundings.chance.id()
+    }
+}

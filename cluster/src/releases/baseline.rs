@@ -1,0 +1,112 @@
+//! Records the last good state of a stack, to which an atomic release returns.
+
+use std::collections::BTreeMap;
+
+use super::specs::{self, container_fingerprint, replicas_fingerprint};
+use super::{history, live_service};
+use crate::api::{Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleaseBlob, ReleasePlan};
+use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
+use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
+use crate::store::{AdmissionState, View};
+
+/// Bounds what a long series of failed releases adds to a service's record.
+const FINGERPRINTS_MAX: usize = 16;
+/// The fingerprint of a service that does not exist.
+const ABSENT: Vec<u8> = Vec::new();
+
+/// The baseline of a release that starts in `view`. It is inherited from a failed or unfinished predecessor, except for
+/// what was changed by hand since.
+pub(super) fn capture(view: &View, release: &Release, plan: &ReleasePlan, now_ns: i64) -> ReleaseBaseline {
+    let stored = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
+    // A stack whose first release did not succeed may be in use all the same, and must not return to nothing.
+    let inherited = stored.filter(|it| it.services.iter().any(|saved| saved.service.is_some())).unwrap_or_default();
+    let mut services: BTreeMap<_, _> =
+        inherited.services.into_iter().filter_map(|saved| Some((saved.name.clone(), inherit(view, saved)?))).collect();
+    for (entry, step) in release.services.iter().zip(&plan.steps).filter(|(entry, _)| !entry.is_external) {
+        let current = live_service(view, &entry.service_id);
+        let saved = services.entry(entry.name.clone()).or_insert_with(|| match &current {
+            Some(service) => save_service(view, service, entry.action(), now_ns),
+            None => ReleaseBaselineService { name: entry.name.clone(), ..ReleaseBaselineService::default() },
+        });
+        add_fingerprints(saved, current.as_ref().map(|service| &service.spec));
+        if entry.action() != ReleaseAction::Keep {
+            add_fingerprints(saved, step.spec.clone().map(ServiceSpec::from).as_ref());
+        }
+    }
+    ReleaseBaseline { services: services.into_values().collect(), blobs: save_blobs(view, release, &inherited.blobs) }
+}
+
+fn save_blobs(view: &View, release: &Release, inherited: &[ReleaseBlob]) -> Vec<ReleaseBlob> {
+    let deployed = view.latest_release(&release.stack).map_or(&[][..], |previous| &previous.blobs);
+    let save = |blob: &ReleaseBlob| {
+        let current = specs::current_version(view.blobs().get(blob.id.as_str())?);
+        let saved = inherited.iter().find(|saved| saved.id == blob.id && deployed.contains(&current));
+        Some(saved.cloned().unwrap_or(current))
+    };
+    release.blobs.iter().filter_map(save).collect()
+}
+
+fn inherit(view: &View, saved: ReleaseBaselineService) -> Option<ReleaseBaselineService> {
+    let current = service_named(view, &saved.name);
+    let is_useful = !saved.was_never_good && (current.is_some() || saved.service.is_some());
+    let service = saved_service(&saved, current).map(Into::into);
+    (is_useful && !was_changed_by_hand(&saved, current)).then_some(ReleaseBaselineService { service, ..saved })
+}
+
+fn save_service(view: &View, service: &Service, action: ReleaseAction, now_ns: i64) -> ReleaseBaselineService {
+    let spec = match view.admission(service) {
+        _ if action == ReleaseAction::Keep => service.spec.clone(),
+        AdmissionState::Withheld => view.admitted_service(service).spec.clone(),
+        _ => {
+            let before_update = service.with_pre_update_spec(view.has_failed_update(service, now_ns));
+            before_update.as_ref().unwrap_or(service).spec.clone()
+        }
+    };
+    let name = service.name().to_owned();
+    let completion = Dependency { service: name.clone(), condition: DependencyCondition::Completed.into() };
+    // A restored job counts as completed, so one that has not completed must not be restored.
+    let was_never_good = super::is_held(view, service)
+        || service.is_one_time_job() && !matches!(check_dependency(view, &completion, ANY_VERSION), Condition::Met);
+    let saved =
+        with_volumes_of(service, Service { spec: specs::following_current_versions(view, spec), ..Service::default() });
+    ReleaseBaselineService { name, service: Some(saved.into()), fingerprints: Vec::new(), was_never_good }
+}
+
+/// Copies what `source` knows about the nodes of its volumes.
+pub(super) fn with_volumes_of(source: &Service, service: Service) -> Service {
+    Service {
+        volume_nodes: source.volume_nodes.clone(),
+        volume_order: source.volume_order.clone(),
+        default_volume_affinity: source.default_volume_affinity,
+        pinned_by_operation: source.pinned_by_operation,
+        ..service
+    }
+}
+
+fn add_fingerprints(saved: &mut ReleaseBaselineService, spec: Option<&ServiceSpec>) {
+    let added = spec.map_or(vec![ABSENT], |spec| vec![container_fingerprint(spec), replicas_fingerprint(spec)]);
+    saved.fingerprints.retain(|known| !added.contains(known));
+    saved.fingerprints.splice(0..0, added);
+    saved.fingerprints.truncate(FINGERPRINTS_MAX);
+}
+
+/// Baselines use names, because one release can remove a service and the next create it again.
+pub(super) fn service_named<'a>(view: &'a View, name: &str) -> Option<&'a Service> {
+    view.services_named(name).map(AsRef::as_ref).find(|service| !service.pending_delete)
+}
+
+/// Whether somebody else has given the service another container, or removed it.
+pub(super) fn was_changed_by_hand(saved: &ReleaseBaselineService, current: Option<&Service>) -> bool {
+    let of = |service: Option<&Service>| service.map_or(ABSENT, |service| container_fingerprint(&service.spec));
+    let found = of(current);
+    !saved.fingerprints.contains(&found) && found != of(saved_service(saved, None).as_ref())
+}
+
+/// The service to return to. It keeps a number of replicas that was set by hand.
+pub(super) fn saved_service(saved: &ReleaseBaselineService, current: Option<&Service>) -> Option<Service> {
+    let mut service = Service::from(saved.service.clone()?);
+    if let Some(current) = current.filter(|it| !saved.fingerprints.contains(&replicas_fingerprint(&it.spec))) {
+        service.spec.mode = current.spec.mode;
+    }
+    Some(service)
+}

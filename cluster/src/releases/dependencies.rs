@@ -1,0 +1,128 @@
+//! Orders a release's steps, and decides whether a step's conditions are met by this release's versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::live_service;
+use super::pass::Pass;
+use crate::api::{ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseStep};
+use crate::model::{Dependency, DependencyCondition, Phase};
+use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
+use crate::store::View;
+
+type Step = (ReleaseService, ReleaseStep);
+
+/// Adds the implied conditions, and puts dependencies first. `outcome` is the state after all steps.
+pub(super) fn order_steps(mut steps: Vec<Step>, outcome: &View) -> Vec<Step> {
+    add_cron_conditions(&mut steps, outcome);
+    let positions: BTreeMap<String, usize> = steps.iter().map(|(entry, _)| entry.name.clone()).zip(0..).collect();
+    let (mut order, mut visited) = (Vec::new(), BTreeSet::new());
+    let mut stack: Vec<_> = (0..steps.len()).rev().map(|index| (index, false)).collect();
+    while let Some((index, is_expanded)) = stack.pop() {
+        if is_expanded {
+            order.push(index);
+        } else if visited.insert(index) {
+            stack.push((index, true));
+            stack.extend(steps[index].1.conditions.iter().filter_map(|it| Some((*positions.get(&it.service)?, false))));
+        }
+    }
+    order.into_iter().map(|index| std::mem::take(&mut steps[index])).collect()
+}
+
+/// A cron service with the image of a job that this release runs waits for it, since it needs the same schema. One that
+/// has dependents does not, as that could close a cycle.
+fn add_cron_conditions(steps: &mut [Step], outcome: &View) {
+    let awaited: BTreeSet<String> = steps.iter().flat_map(|it| &it.1.conditions).map(|it| it.service.clone()).collect();
+    let mut jobs = BTreeMap::<String, Vec<Dependency>>::new();
+    for (entry, _) in steps.iter() {
+        let Some(job) = live_service(outcome, &entry.service_id).filter(|it| it.is_one_time_job()) else {
+            continue;
+        };
+        // An unchanged job may still run for a superseded release.
+        if entry.action() != ReleaseAction::Keep || outcome.has_job_run_in_progress(&job) {
+            let completion =
+                Dependency { service: entry.name.clone(), condition: DependencyCondition::Completed.into() };
+            jobs.entry(entry.image.clone()).or_default().push(completion);
+        }
+    }
+    for (entry, step) in steps.iter_mut().filter(|(entry, _)| !awaited.contains(&entry.name)) {
+        if live_service(outcome, &entry.service_id).is_some_and(|service| service.spec.schedule.is_some()) {
+            step.conditions.extend(jobs.get(&entry.image).into_iter().flatten().cloned());
+        }
+    }
+}
+
+impl Pass<'_> {
+    /// A failed condition takes precedence over one that waits.
+    pub(super) fn check_conditions(&self, index: usize) -> Condition {
+        let mut result = Condition::Met;
+        for dependency in self.plan.steps[index].conditions.iter().filter(|_| !self.skips_jobs()) {
+            match self.check_condition(index, dependency) {
+                failed @ Condition::Failed(_) => return failed,
+                other if matches!(result, Condition::Met) => result = other,
+                _ => {}
+            }
+        }
+        result
+    }
+
+    fn check_condition(&self, index: usize, dependency: &Dependency) -> Condition {
+        let name = &dependency.service;
+        // A running service that stays as it is only passes the release's changes on to its dependents.
+        let is_running_unchanged = self.entry(index).action() == ReleaseAction::Keep && self.is_admitted(index);
+        let position = self.positions.get(name).filter(|it| self.entry(**it).action() != ReleaseAction::Remove);
+        let Some(&position) = position else {
+            return if is_running_unchanged {
+                Condition::Met
+            } else {
+                check_dependency(self.view(), dependency, ANY_VERSION)
+            };
+        };
+        let other = self.entry(position);
+        let has_failed = other.stage() == ReleaseStage::Failed;
+        let failed = || Condition::Failed(format!("its dependency {name} has failed"));
+        match other.stage() {
+            ReleaseStage::Waiting => return Condition::Waiting(wait_reason(dependency)),
+            ReleaseStage::Skipped => return Condition::Failed(format!("its dependency {name} was skipped")),
+            _ if has_failed && !may_still_meet_conditions(other.failure_kind()) => return failed(),
+            _ if is_running_unchanged && !self.is_changing(position) => return Condition::Met,
+            _ => {}
+        }
+        // New services and jobs start beside a canary, which may need them to be judged.
+        let accepts_canary = other.stage() == ReleaseStage::Canary
+            && (!self.is_admitted(index) || self.service(index).is_some_and(|service| service.spec.mode.is_job()));
+        let since = if self.is_changing(position) && !accepts_canary { other.spec_version } else { ANY_VERSION };
+        match check_dependency(self.view(), dependency, since) {
+            Condition::Waiting(_) if has_failed => failed(),
+            condition => condition,
+        }
+    }
+
+    /// Whether this release changes the service, or an earlier change is still unfinished.
+    fn is_changing(&self, index: usize) -> bool {
+        let entry = self.entry(index);
+        let is_unfinished = || {
+            self.service(index).is_some_and(|service| {
+                let mut desired = self.view().tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
+                service.is_one_time_job()
+                    || service.phase() != Phase::Idle
+                    || desired.any(|task| self.view().is_task_outdated(&service, task))
+            })
+        };
+        entry.action() != ReleaseAction::Keep || entry.stage() != ReleaseStage::Done && is_unfinished()
+    }
+}
+
+/// After these failures the service has the release's spec, and it may have started or even be healthy.
+fn may_still_meet_conditions(kind: ReleaseFailureKind) -> bool {
+    use ReleaseFailureKind::{JobFailed, Paused, RouteRefused, TasksFailed};
+    matches!(kind, RouteRefused | JobFailed | TasksFailed | Paused)
+}
+
+fn wait_reason(dependency: &Dependency) -> String {
+    let goal = match dependency.condition() {
+        DependencyCondition::Started => "start",
+        DependencyCondition::Healthy => "be healthy",
+        DependencyCondition::Completed => "complete",
+    };
+    format!("waits for service {} to {goal}", dependency.service)
+}

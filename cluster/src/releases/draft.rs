@@ -1,0 +1,97 @@
+//! A private copy of the state, whose changes are merged into one transaction.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use crate::api::store_action::Action;
+use crate::api::{Meta, Object, StoreAction, object};
+use crate::model::Service;
+use crate::store::{ObjectId, View, create, update};
+
+/// Further steps are left to the next commit. This is half of what a Raft entry holds.
+const BYTES_MAX: usize = 4 << 20;
+
+#[derive(Clone)]
+pub(crate) struct Draft {
+    view: View,
+    now_ns: i64,
+    actions: BTreeMap<ObjectId, StoreAction>,
+    bytes: usize,
+}
+
+impl Draft {
+    pub(crate) fn new(view: &View, now_ns: i64) -> Self {
+        Self { view: view.clone(), now_ns, actions: BTreeMap::new(), bytes: 0 }
+    }
+
+    /// The state with the changes so far.
+    pub(crate) fn view(&self) -> &View {
+        &self.view
+    }
+
+    pub(crate) fn now_ns(&self) -> i64 {
+        self.now_ns
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes > BYTES_MAX
+    }
+
+    pub(super) fn has_room_for(&self, actions: &[StoreAction]) -> bool {
+        self.bytes == 0 || self.bytes + actions.iter().map(Message::encoded_len).sum::<usize>() <= BYTES_MAX
+    }
+
+    /// Adds actions that were decided on [`Self::view`]. An object that they remove must not be created again.
+    pub(crate) fn apply(&mut self, actions: impl IntoIterator<Item = StoreAction>) {
+        for mut action in actions {
+            let Some(id) = ObjectId::from_action(&action) else { continue };
+            self.view.apply_speculatively(std::slice::from_ref(&action), self.now_ns);
+            if let Some(earlier) = self.actions.remove(&id) {
+                self.bytes -= earlier.encoded_len();
+                action = merge(earlier, action);
+            }
+            self.bytes += action.encoded_len();
+            self.actions.insert(id, action);
+        }
+    }
+
+    pub(super) fn put_service(&mut self, service: Service) {
+        let exists = self.view.services().contains_key(&service.id);
+        self.apply([if exists { update(service) } else { create(service) }]);
+    }
+
+    pub(super) fn remove_service(&mut self, id: &str) {
+        if let Some(service) = super::live_service(&self.view, id) {
+            self.put_service(Service { pending_delete: true, ..Service::clone(&service) });
+        }
+    }
+
+    pub(crate) fn into_actions(self) -> Vec<StoreAction> {
+        self.actions.into_values().collect()
+    }
+}
+
+/// The store checks every action against the state before the transaction, so the first one's kind and version count.
+fn merge(mut earlier: StoreAction, mut later: StoreAction) -> StoreAction {
+    let (Some(Action::Create(old) | Action::Update(old)), Some(Action::Update(new))) =
+        (&mut earlier.action, &mut later.action)
+    else {
+        return later;
+    };
+    if let Some((old, new)) = meta_of(old).zip(meta_of(new)) {
+        *new = *old;
+    }
+    std::mem::swap(old, new);
+    earlier
+}
+
+/// Covers the kinds of objects that releases write.
+fn meta_of(object: &mut Object) -> Option<&mut Option<Meta>> {
+    match &mut object.object {
+        Some(object::Object::Service(service)) => Some(&mut service.meta),
+        Some(object::Object::Network(network)) => Some(&mut network.meta),
+        Some(object::Object::Blob(blob)) => Some(&mut blob.meta),
+        _ => object.record.as_mut().map(|record| &mut record.meta),
+    }
+}

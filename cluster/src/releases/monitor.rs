@@ -1,0 +1,133 @@
+//! What the leader keeps in memory about an active release: its timers and its route probes.
+//!
+//! Times are monotonic, so no wall clock can end a release. A new leader continues from the stored elapsed time, and
+//! starts the progress timers again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_common::duration::SECOND_NS;
+
+use super::history;
+use crate::api::{Release, ReleasePlan, ReleaseState, ServiceCheck, ServiceOutcome};
+use crate::error::Error;
+use crate::model::{Service, StallTimer};
+use crate::store::View;
+
+const PROBE_INTERVAL_NS: i64 = SECOND_NS;
+
+#[derive(Default)]
+struct Probe {
+    /// The check to refine, while the probe has yet to start.
+    request: Option<ServiceCheck>,
+    is_pending: bool,
+    /// The last result, and its time.
+    result: Option<(ServiceCheck, i64)>,
+}
+
+/// A service's ID and spec version.
+type ProbeKey = (String, u64);
+
+#[derive(Default)]
+pub(crate) struct Monitor {
+    release_id: String,
+    state: ReleaseState,
+    plan: Option<Arc<ReleasePlan>>,
+    now_ns: i64,
+    pub(super) elapsed_ns: i64,
+    /// The release waits for an operator, which counts against no limit.
+    pub(super) is_suspended: bool,
+    stalls: BTreeMap<String, StallTimer>,
+    /// `None` in the simulator, whose tasks have no sockets.
+    probes: Option<BTreeMap<ProbeKey, Probe>>,
+    wake_at_ns: Option<i64>,
+}
+
+impl Monitor {
+    pub(crate) fn new(release: &Release, now_ns: i64, probes_routes: bool) -> Self {
+        Self {
+            release_id: release.id.clone(),
+            state: release.state(),
+            now_ns,
+            elapsed_ns: release.elapsed_ns,
+            probes: probes_routes.then(BTreeMap::new),
+            ..Self::default()
+        }
+    }
+
+    /// A release's rollback gets a new monitor.
+    pub(crate) fn is_for(&self, release: &Release) -> bool {
+        self.release_id == release.id && self.state == release.state()
+    }
+
+    pub(crate) fn set_time(&mut self, now_ns: i64) {
+        if !self.is_suspended {
+            self.elapsed_ns += now_ns - self.now_ns;
+        }
+        (self.now_ns, self.wake_at_ns) = (now_ns, None);
+    }
+
+    /// When the release needs another pass even if the store does not change.
+    pub(crate) fn wake_at_ns(&self) -> Option<i64> {
+        self.wake_at_ns
+    }
+
+    pub(super) fn wake_after(&mut self, delay_ns: i64) {
+        let at = self.now_ns.saturating_add(delay_ns);
+        self.wake_at_ns = Some(self.wake_at_ns.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Whether `passed_ns` has reached the limit. If not, requests a pass for when it will. A limit of 0 is none.
+    fn has_reached(&mut self, passed_ns: i64, limit_ns: i64) -> bool {
+        if limit_ns > 0 && passed_ns < limit_ns {
+            self.wake_after(limit_ns - passed_ns);
+        }
+        limit_ns > 0 && passed_ns >= limit_ns
+    }
+
+    pub(super) fn has_run_for(&mut self, limit_ns: i64) -> bool {
+        !self.is_suspended && self.has_reached(self.elapsed_ns, limit_ns)
+    }
+
+    pub(super) fn has_stalled_for(&mut self, check: &ServiceCheck, limit_ns: i64) -> bool {
+        let stalled_ns = self.stalls.entry(check.service_id.clone()).or_default().observe(check, self.now_ns);
+        check.outcome() == ServiceOutcome::Stalled && self.has_reached(stalled_ns, limit_ns)
+    }
+
+    pub(super) fn plan(&mut self, view: &View, stack: &str) -> Result<Arc<ReleasePlan>, Error> {
+        let plan = match self.plan.take() {
+            Some(plan) => plan,
+            None => Arc::new(history::read_message(view, &history::plan_key(stack))?),
+        };
+        Ok(self.plan.insert(plan).clone())
+    }
+
+    /// Refines the check of a converged service by its last probe, and requests a probe if one is due.
+    pub(super) fn with_probe(&mut self, service: &Service, check: ServiceCheck) -> ServiceCheck {
+        let Some(probes) = &mut self.probes else { return check };
+        let probe = probes.entry((service.id.to_string(), service.spec_version)).or_default();
+        let (result, delay_ns) = match probe.result.clone() {
+            Some((result, _)) if matches!(result.outcome(), ServiceOutcome::Converged | ServiceOutcome::Failed) => {
+                return result;
+            }
+            Some((result, at_ns)) => (result, at_ns + PROBE_INTERVAL_NS - self.now_ns),
+            None => (ServiceCheck { outcome: ServiceOutcome::Working.into(), ..check.clone() }, 0),
+        };
+        if delay_ns > 0 {
+            self.wake_after(delay_ns);
+        } else if !probe.is_pending {
+            (probe.request, probe.is_pending) = (Some(check), true);
+        }
+        result
+    }
+
+    pub(crate) fn take_probe_requests(&mut self) -> Vec<(ProbeKey, ServiceCheck)> {
+        self.probes.iter_mut().flatten().filter_map(|(key, probe)| Some((key.clone(), probe.request.take()?))).collect()
+    }
+
+    pub(crate) fn record_probe(&mut self, key: &ProbeKey, result: ServiceCheck, now_ns: i64) {
+        if let Some(probe) = self.probes.as_mut().and_then(|probes| probes.get_mut(key)) {
+            *probe = Probe { result: Some((result, now_ns)), ..Probe::default() };
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! One pass over an active release, and the operations that its stages and its rollback share.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_common::duration::SECOND_NS;
+
+use super::{Draft, Monitor, Validator, history, live_service, verdict};
+use crate::api::{
+    Release, ReleaseData, ReleaseFailure, ReleaseFailureKind, ReleaseOptions, ReleasePlan, ReleaseService,
+    ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
+};
+use crate::error::Error;
+use crate::model::{Service, ServiceSpec};
+use crate::store::releases::is_active;
+use crate::store::{AdmissionState, View, remove_record};
+
+/// The elapsed time is stored this many times within a timeout, so that an election loses little of it.
+const CHECKPOINTS: i64 = 8;
+const CAUSE_CHARS_MAX: usize = 1000;
+
+/// Services are addressed by their index in the release, which is also that of their step in the plan.
+pub(super) struct Pass<'a> {
+    pub validator: &'a dyn Validator,
+    pub draft: &'a mut Draft,
+    pub monitor: &'a mut Monitor,
+    pub plan: &'a ReleasePlan,
+    pub release: Release,
+    pub options: ReleaseOptions,
+    /// Indexes by service name.
+    pub positions: BTreeMap<String, usize>,
+    pub service_ids: BTreeSet<String>,
+    /// The last checks of the services that are still converging.
+    unfinished: BTreeMap<usize, ServiceCheck>,
+}
+
+/// Adds what the stack's active release can do now to the draft. Adds nothing if the release only waits.
+pub(crate) fn advance(validator: &dyn Validator, draft: &mut Draft, stack: &str, monitor: &mut Monitor) {
+    let Some(stored) = draft.view().latest_release(stack).filter(|it| is_active(it) && monitor.is_for(it)).cloned()
+    else {
+        return;
+    };
+    if let Err(error) = run_pass(validator, draft, &stored, monitor) {
+        draft.apply(history::abort_release(draft.view(), &stored, error.message(), draft.now_ns()));
+    }
+}
+
+fn run_pass(
+    validator: &dyn Validator,
+    draft: &mut Draft,
+    stored: &Release,
+    monitor: &mut Monitor,
+) -> Result<(), Error> {
+    let plan = monitor.plan(draft.view(), &stored.stack)?;
+    let mut pass = Pass {
+        validator,
+        draft,
+        monitor,
+        plan: &plan,
+        release: stored.clone(),
+        options: stored.options.clone().unwrap_or_default(),
+        positions: stored.services.iter().map(|entry| entry.name.clone()).zip(0..).collect(),
+        service_ids: stored.services.iter().map(|entry| entry.service_id.clone()).collect(),
+        unfinished: BTreeMap::new(),
+    };
+    match stored.state() {
+        ReleaseState::Running => pass.advance_stages()?,
+        _ => pass.advance_rollback()?,
+    }
+    if pass.release != *stored {
+        pass.store_release(stored.state());
+    }
+    Ok(())
+}
+
+impl Pass<'_> {
+    fn store_release(self, earlier_state: ReleaseState) {
+        let Self { mut release, draft, .. } = self;
+        let begins_rollback = release.state() == ReleaseState::RollingBack && earlier_state == ReleaseState::Running;
+        release.elapsed_ns = if begins_rollback { 0 } else { self.monitor.elapsed_ns };
+        if is_active(&release) {
+            return history::put_release(draft, release);
+        }
+        draft.apply([remove_record::<ReleaseData>(&history::plan_key(&release.stack))]);
+        if release.state() != ReleaseState::Failed {
+            (release.needed_blobs, release.baseline_images) = (Vec::new(), Vec::new());
+            draft.apply([remove_record::<ReleaseData>(&history::baseline_key(&release.stack))]);
+        }
+        history::put_release(draft, release);
+        draft.apply(self.validator.remove_unused_logins(draft.view()));
+    }
+
+    pub(super) fn view(&self) -> &View {
+        self.draft.view()
+    }
+
+    pub(super) fn entry(&self, index: usize) -> &ReleaseService {
+        &self.release.services[index]
+    }
+
+    pub(super) fn service(&self, index: usize) -> Option<Arc<Service>> {
+        live_service(self.view(), &self.entry(index).service_id)
+    }
+
+    pub(super) fn planned_spec(&self, index: usize) -> Option<ServiceSpec> {
+        self.plan.steps.get(index)?.spec.clone().map(ServiceSpec::from)
+    }
+
+    /// Whether the service exists, and its tasks may run its current spec.
+    pub(super) fn is_admitted(&self, index: usize) -> bool {
+        self.service(index).is_some_and(|service| matches!(self.view().admission(&service), AdmissionState::Admitted))
+    }
+
+    /// Whether this is a `stack rollback` that runs no jobs, and so waits for no conditions.
+    pub(super) fn skips_jobs(&self) -> bool {
+        self.options.rollback_to != 0 && !self.options.run_jobs
+    }
+
+    pub(super) fn in_stage(&self, stage: ReleaseStage) -> Vec<usize> {
+        (0..self.release.services.len()).filter(|index| self.entry(*index).stage() == stage).collect()
+    }
+
+    pub(super) fn has_stage(&self, stage: ReleaseStage) -> bool {
+        self.release.services.iter().any(|entry| entry.stage() == stage)
+    }
+
+    pub(super) fn set_stage(&mut self, index: usize, stage: ReleaseStage, message: String) {
+        let entry = &mut self.release.services[index];
+        (entry.stage, entry.message) = (stage.into(), message.chars().take(CAUSE_CHARS_MAX).collect());
+    }
+
+    pub(super) fn validate(&self, index: usize, spec: ServiceSpec) -> Result<Service, Error> {
+        self.validator.with_spec(self.view(), &self.entry(index).service_id, spec, &self.service_ids)
+    }
+
+    pub(super) fn put_service(&mut self, index: usize, service: Service) {
+        self.release.services[index].spec_version = service.spec_version;
+        self.draft.put_service(service);
+    }
+
+    pub(super) fn remove_service(&mut self, index: usize, stage: ReleaseStage) {
+        self.draft.remove_service(&self.release.services[index].service_id);
+        self.set_stage(index, stage, String::new());
+    }
+
+    /// Records the first failure of the release, or of its rollback.
+    pub(super) fn record_failure(&mut self, index: usize, failure: ReleaseFailure) {
+        let ReleaseService { name: service, service_id, .. } = self.entry(index).clone();
+        let is_rolling_back = self.release.state() == ReleaseState::RollingBack;
+        let first = if is_rolling_back { &mut self.release.rollback_failure } else { &mut self.release.failure };
+        first.get_or_insert(ReleaseFailure { service, service_id, ..failure });
+    }
+
+    pub(super) fn fail(&mut self, index: usize, failure: ReleaseFailure) {
+        self.release.services[index].failure_kind = Some(failure.kind);
+        self.set_stage(index, ReleaseStage::Failed, failure.cause.clone());
+        self.record_failure(index, failure);
+    }
+
+    pub(super) fn refuse(&mut self, index: usize, cause: String) {
+        self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Refused.into(), cause, ..Default::default() });
+    }
+
+    pub(super) fn check_service(&mut self, index: usize, service: &Service) -> ServiceCheck {
+        let now_ns = self.draft.now_ns();
+        let verdict = verdict::check_with_dependencies(self.view(), service, self.entry(index).spec_version, now_ns);
+        if let Some(at_ns) = verdict.recheck_at_ns {
+            self.monitor.wake_after(at_ns.saturating_sub(now_ns));
+        }
+        verdict.check
+    }
+
+    /// Fails a service that has not converged, if the check or the limit on time without progress says so.
+    pub(super) fn track_progress(&mut self, index: usize, check: ServiceCheck, limit_ns: i64) {
+        if check.outcome() == ServiceOutcome::Failed || self.monitor.has_stalled_for(&check, limit_ns) {
+            self.fail(index, check.detail.unwrap_or_default());
+        } else {
+            self.unfinished.insert(index, check);
+        }
+    }
+
+    /// Fails the services in `stage` if the time is over, stalled ones first. Returns whether it is.
+    pub(super) fn enforce_timeout(&mut self, limit_ns: i64, stage: ReleaseStage) -> bool {
+        if !self.monitor.has_run_for(limit_ns) {
+            let checkpoint_ns = self.release.elapsed_ns.saturating_add((limit_ns / CHECKPOINTS).max(SECOND_NS));
+            if limit_ns > 0 && self.monitor.has_run_for(checkpoint_ns) {
+                self.release.elapsed_ns = self.monitor.elapsed_ns;
+            }
+            return false;
+        }
+        let mut late = self.in_stage(stage);
+        late.sort_by_key(|index| {
+            self.unfinished.get(index).map(ServiceCheck::outcome) != Some(ServiceOutcome::Stalled)
+        });
+        for index in late {
+            let detail = self.unfinished.remove(&index).and_then(|check| check.detail);
+            let detail =
+                detail.unwrap_or(ReleaseFailure { cause: "it has not converged".into(), ..Default::default() });
+            self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), ..detail });
+        }
+        true
+    }
+}

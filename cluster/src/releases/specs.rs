@@ -1,0 +1,65 @@
+//! Compares and adjusts the specs that a release stores for later.
+
+use prost::Message;
+use ring::digest::{SHA256, digest};
+
+use crate::api::{self, MountType, ReleaseBlob};
+use crate::model::{Blob, BlobKind, BlobReference, Mode, ServiceSpec};
+use crate::store::View;
+
+pub(super) fn hash(bytes: &[u8]) -> Vec<u8> {
+    digest(&SHA256, bytes).as_ref()[..16].to_vec()
+}
+
+/// Identifies a spec, apart from what scaling, a forced restart, a login and `secret update` change.
+pub(super) fn fingerprint(spec: &ServiceSpec) -> Vec<u8> {
+    let mut spec = ServiceSpec { mode: Mode::default(), request_form: String::new(), ..spec.clone() };
+    spec.task.force_update = 0;
+    spec.task.container.registry_login.clear();
+    spec.task.container.registry_auth.clear();
+    pinned_references(&mut spec).for_each(|reference| (reference.version, reference.in_place) = (0, false));
+    hash(&api::ServiceSpec::from(spec).encode_to_vec())
+}
+
+/// The same for the container alone.
+pub(super) fn container_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
+    let mut bare = ServiceSpec::default();
+    bare.task.container.clone_from(&spec.task.container);
+    fingerprint(&bare)
+}
+
+pub(super) fn replicas_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
+    api::ServiceSpec::from(ServiceSpec { mode: spec.mode, ..ServiceSpec::default() }).encode_to_vec()
+}
+
+pub(super) fn pinned_references(spec: &mut ServiceSpec) -> impl Iterator<Item = &mut BlobReference> {
+    let container = &mut spec.task.container;
+    container.secrets.iter_mut().chain(&mut container.configs).filter(|it| !it.updates_in_running_task())
+}
+
+/// Unpins the current versions of secrets and configs, so that a stored spec does not undo a later `secret update`.
+pub(super) fn following_current_versions(view: &View, mut spec: ServiceSpec) -> ServiceSpec {
+    for reference in pinned_references(&mut spec) {
+        if view.blobs().get(reference.blob_id.as_str()).is_some_and(|blob| blob.version == reference.version) {
+            reference.version = 0;
+        }
+    }
+    spec
+}
+
+pub(super) fn current_version(blob: &Blob) -> ReleaseBlob {
+    let is_secret = blob.kind != BlobKind::Config;
+    ReleaseBlob { id: blob.id.to_string(), name: blob.name().to_owned(), is_secret, version: blob.version }
+}
+
+/// The registry login of a stored spec, and the versions that it still pins.
+pub(super) fn needed_blobs(mut spec: ServiceSpec) -> Vec<ReleaseBlob> {
+    let login = Some((spec.task.container.registry_login.clone(), 0)).filter(|(id, _)| !id.is_empty());
+    let pinned = pinned_references(&mut spec).filter(|it| it.version != 0).map(|it| (it.blob_id.clone(), it.version));
+    pinned.chain(login).map(|(id, version)| ReleaseBlob { id, version, ..ReleaseBlob::default() }).collect()
+}
+
+pub(super) fn mounted_images(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let mounts = spec.task.container.mounts.iter();
+    mounts.filter(|mount| mount.r#type() == MountType::Image).map(|mount| mount.source.clone())
+}

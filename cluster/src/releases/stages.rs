@@ -1,0 +1,273 @@
+//! Advances a running release: judges the applied steps, applies those whose conditions are met, and ends it.
+
+use super::handover::{holds_endpoint, must_go_first};
+use super::pass::Pass;
+use super::specs::{container_fingerprint, fingerprint};
+use super::{history, probe};
+use crate::api::{
+    ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
+};
+use crate::error::Error;
+use crate::model::{
+    Resources, Service, ServiceSpec, TaskState, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus, constraints,
+};
+use crate::orchestrator::conditions::Condition;
+use crate::store::AdmissionState;
+
+const CHANGED_BY_HAND: &str = "it was changed by another command during the release";
+pub(super) const REMOVED_BY_HAND: &str = "it was removed by another command during the release";
+
+impl Pass<'_> {
+    pub(super) fn advance_stages(&mut self) -> Result<(), Error> {
+        (0..self.plan.steps.len()).for_each(|index| self.judge(index));
+        for index in self.in_stage(ReleaseStage::Waiting) {
+            if self.entry(index).action() != ReleaseAction::Remove && !self.must_roll_back() && !self.draft.is_full() {
+                self.try_step(index);
+            }
+        }
+        if !self.must_roll_back() {
+            self.move_routes();
+            self.prune();
+        }
+        self.monitor.is_suspended = self.has_stage(ReleaseStage::Canary) && !self.has_stage(ReleaseStage::Applied);
+        let is_over = self.is_settled() || self.has_run_out_of_time();
+        if is_over {
+            // A skipped step may have no failed service in this release to blame.
+            self.blame_first(ReleaseStage::Skipped, ReleaseFailureKind::Refused);
+        }
+        if self.must_roll_back() {
+            return self.begin_rollback();
+        }
+        if is_over {
+            let state = if self.release.failure.is_some() { ReleaseState::Failed } else { ReleaseState::Succeeded };
+            history::end_release(&mut self.release, state, self.draft.now_ns());
+        }
+        Ok(())
+    }
+
+    fn must_roll_back(&self) -> bool {
+        self.options.atomic && self.release.failure.is_some()
+    }
+
+    fn is_settled(&self) -> bool {
+        ![ReleaseStage::Waiting, ReleaseStage::Applied, ReleaseStage::Canary].into_iter().any(|it| self.has_stage(it))
+    }
+
+    fn has_run_out_of_time(&mut self) -> bool {
+        // If nothing converges, the waiting steps depend on something that the release does not control.
+        let is_blocked = !self.has_stage(ReleaseStage::Applied) && !self.has_stage(ReleaseStage::Canary);
+        let outcome = if is_blocked { ServiceOutcome::Stalled } else { ServiceOutcome::Working };
+        let progress = self.in_stage(ReleaseStage::Done).len() as u64;
+        let overall = ServiceCheck { outcome: outcome.into(), progress, ..ServiceCheck::default() };
+        let kind = if self.enforce_timeout(self.options.timeout_ns, ReleaseStage::Applied) {
+            ReleaseFailureKind::Timeout
+        } else if self.monitor.has_stalled_for(&overall, self.options.progress_timeout_ns) {
+            ReleaseFailureKind::NoProgress
+        } else {
+            return false;
+        };
+        self.blame_first(ReleaseStage::Waiting, kind);
+        true
+    }
+
+    fn blame_first(&mut self, stage: ReleaseStage, kind: ReleaseFailureKind) {
+        let first = self.in_stage(stage).into_iter().min_by_key(|it| self.entry(*it).action() == ReleaseAction::Remove);
+        if let Some(index) = first {
+            let cause = self.entry(index).message.clone();
+            self.record_failure(index, ReleaseFailure { kind: kind.into(), cause, ..ReleaseFailure::default() });
+        }
+    }
+
+    /// Updates the stage of a service that has the release's spec.
+    fn judge(&mut self, index: usize) {
+        let stage = self.entry(index).stage();
+        let has_spec = matches!(stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
+        if !has_spec || stage == ReleaseStage::Done && self.service(index).is_none() {
+            return;
+        }
+        let Some(service) = self.service(index) else { return self.refuse(index, REMOVED_BY_HAND.to_owned()) };
+        if !self.was_rolled_back(index, &service) {
+            let differs = |planned| container_fingerprint(&planned) != container_fingerprint(&service.spec);
+            if service.spec_version != self.entry(index).spec_version && self.planned_spec(index).is_some_and(differs) {
+                return self.refuse(index, CHANGED_BY_HAND.to_owned());
+            }
+            if stage == ReleaseStage::Done {
+                return;
+            }
+        }
+        let mut check = self.check_service(index, &service);
+        // The new tasks need not serve a route that the service is giving up. It is probed after the move.
+        if check.outcome() == ServiceOutcome::Converged
+            && probe::needs_probe(self.view(), &service)
+            && self.retained_routes(index).next().is_none()
+        {
+            check = self.monitor.with_probe(&service, check);
+        }
+        match check.outcome() {
+            ServiceOutcome::Converged => {
+                self.set_stage(index, ReleaseStage::Done, check.detail.unwrap_or_default().cause)
+            }
+            outcome => {
+                let stage =
+                    if outcome == ServiceOutcome::Canary { ReleaseStage::Canary } else { ReleaseStage::Applied };
+                self.set_stage(index, stage, String::new());
+                self.track_progress(index, check, self.options.progress_timeout_ns);
+            }
+        }
+    }
+
+    fn was_rolled_back(&self, index: usize, service: &Service) -> bool {
+        service.has_rollback_status() && service.update_start_spec_version() > self.entry(index).spec_version
+    }
+
+    fn try_step(&mut self, index: usize) {
+        let is_uncreated = self.entry(index).action() == ReleaseAction::Create && self.entry(index).spec_version == 0;
+        if !is_uncreated && self.service(index).is_none() {
+            return self.refuse(index, REMOVED_BY_HAND.to_owned());
+        }
+        match self.check_conditions(index) {
+            Condition::Met => self.apply_step(index).unwrap_or_else(|error| self.refuse(index, error.to_string())),
+            Condition::Waiting(reason) => self.set_stage(index, ReleaseStage::Waiting, reason),
+            Condition::Failed(cause) => self.set_stage(index, ReleaseStage::Skipped, cause),
+        }
+        match self.entry(index).stage() {
+            ReleaseStage::Waiting | ReleaseStage::Skipped if is_uncreated => self.create_held(index),
+            _ => self.judge(index),
+        }
+    }
+
+    /// Creates a service whose tasks wait. One that needs another service's port is only created in its turn.
+    fn create_held(&mut self, index: usize) {
+        if let Some(service) = self.planned_spec(index).and_then(|spec| self.validate(index, spec).ok()) {
+            self.start_standby(index);
+            self.put_service(index, service);
+        }
+    }
+
+    fn apply_step(&mut self, index: usize) -> Result<(), Error> {
+        let current = self.service(index);
+        let Some(spec) = self.planned_spec(index).or_else(|| Some(current.as_ref()?.spec.clone())) else {
+            return Ok(());
+        };
+        if let Some(holder) = self.waiting_holder(index, &spec) {
+            let reason = format!("waits for service {} to give up a port or an address", self.entry(holder).name);
+            self.set_stage(index, ReleaseStage::Waiting, reason);
+            return Ok(());
+        }
+        // A refused step must remove nothing.
+        let obstacles = self.obstacles(current.as_deref(), &spec);
+        let before = (!obstacles.is_empty()).then(|| (self.draft.clone(), self.release.clone()));
+        obstacles.into_iter().for_each(|other| self.remove_service(other, ReleaseStage::Done));
+        let written = self.write_step(index, current.as_deref(), spec);
+        if let (Err(_), Some(before)) = (&written, before) {
+            (*self.draft, self.release) = before;
+        }
+        written.map(|()| self.set_stage(index, ReleaseStage::Applied, String::new()))
+    }
+
+    fn write_step(&mut self, index: usize, current: Option<&Service>, spec: ServiceSpec) -> Result<(), Error> {
+        let mut service = match (self.entry(index).action(), current) {
+            (_, None) => self.validate(index, spec)?,
+            (ReleaseAction::Update, Some(current)) => self.updated_service(index, current, spec)?,
+            (ReleaseAction::Keep, _) if self.is_admitted(index) => return Ok(()),
+            (_, Some(held)) if container_fingerprint(&held.spec) != container_fingerprint(&spec) => {
+                return Err(Error::conflict(CHANGED_BY_HAND));
+            }
+            (_, Some(held)) => held.clone(),
+        };
+        let admission = match self.skips_jobs() {
+            true => self.view().skip_job_run(&mut service, self.draft.now_ns()),
+            false => self.view().admit_spec(&service),
+        };
+        self.draft.apply(admission);
+        self.start_standby(index);
+        self.put_service(index, service);
+        Ok(())
+    }
+
+    fn updated_service(&self, index: usize, current: &Service, mut spec: ServiceSpec) -> Result<Service, Error> {
+        let step = &self.plan.steps[index];
+        // The update of a superseded release may have failed meanwhile.
+        if fingerprint(&current.spec) != step.planned_fingerprint && !self.was_rolled_back(index, current) {
+            return Err(Error::conflict(CHANGED_BY_HAND));
+        }
+        if step.keeps_replicas {
+            spec.mode = current.spec.mode;
+        }
+        // A spec that cannot have the old routes loses them at once.
+        let interim = self.with_retained_routes(index, &current.spec, spec.clone());
+        let mut service = self.validate(index, interim).or_else(|_| self.validate(index, spec))?;
+        if self.options.rollback_to != 0 && service.spec.update.is_some_and(|config| config.canary > 0) {
+            service.update_status = Some(UpdateStatus {
+                state: UpdateState::Updating,
+                started_at_ns: self.draft.now_ns(),
+                message: UPDATE_IN_PROGRESS.to_owned(),
+                since_version: service.spec_version,
+                promoted: true,
+                ..UpdateStatus::default()
+            });
+        }
+        Ok(service)
+    }
+
+    /// A service whose pending update frees a port or an address for `spec`.
+    fn waiting_holder(&self, index: usize, spec: &ServiceSpec) -> Option<usize> {
+        let mut others = self.pending(ReleaseAction::Update).filter(|other| *other != index);
+        others.find(|other| self.service(*other).is_some_and(|holder| holds_endpoint(&holder, spec)))
+    }
+
+    /// The pending removals that cannot wait until after this step.
+    fn obstacles(&self, current: Option<&Service>, spec: &ServiceSpec) -> Vec<usize> {
+        let running =
+            current.filter(|it| !matches!(self.view().admission(it), AdmissionState::Never)).map(|it| &it.spec);
+        let is_obstacle = |other: &usize| self.service(*other).is_some_and(|it| must_go_first(&it, running, spec));
+        self.pending(ReleaseAction::Remove).filter(is_obstacle).collect()
+    }
+
+    fn pending(&self, action: ReleaseAction) -> impl Iterator<Item = usize> {
+        self.in_stage(ReleaseStage::Waiting).into_iter().filter(move |index| self.entry(*index).action() == action)
+    }
+
+    /// Removes the services that the file no longer has, once the changed ones run.
+    fn prune(&mut self) {
+        let removals: Vec<usize> = self.pending(ReleaseAction::Remove).collect();
+        let is_awaited = |index: &usize| match self.entry(*index).action() {
+            ReleaseAction::Remove => false,
+            ReleaseAction::Keep => self.options.atomic || !self.plan.route_moves.is_empty(),
+            ReleaseAction::Create | ReleaseAction::Update => true,
+        };
+        let has_any = |stages: [ReleaseStage; 2]| stages.iter().any(|it| self.in_stage(*it).iter().any(is_awaited));
+        let (is_converging, has_failed) = (
+            has_any([ReleaseStage::Waiting, ReleaseStage::Applied]),
+            has_any([ReleaseStage::Failed, ReleaseStage::Skipped]),
+        );
+        for index in removals {
+            if !is_converging && has_failed {
+                self.set_stage(index, ReleaseStage::Skipped, "it stays, because the release has failed".to_owned());
+            } else if !self.draft.is_full()
+                && (!is_converging || self.may_block_placement(index, ReleaseStage::Applied))
+            {
+                self.remove_service(index, ReleaseStage::Done);
+            }
+        }
+    }
+
+    /// Whether a service in `stage` has a task without a node, possibly because this service reserves or occupies it.
+    pub(super) fn may_block_placement(&self, index: usize, stage: ReleaseStage) -> bool {
+        let Some(holder) = self.service(index) else { return false };
+        let reserves = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
+        let has_affinity = |spec: &ServiceSpec| {
+            let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
+            rules.iter().any(constraints::Constraint::is_service_constraint)
+        };
+        let refused = self.view().unassigned_tasks().filter(|task| {
+            task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != holder.id
+        });
+        refused.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
+            self.positions.get(service.name()).is_some_and(|it| self.entry(*it).stage() == stage)
+                && (reserves(&holder.spec) && reserves(&service.spec)
+                    || has_affinity(&holder.spec)
+                    || has_affinity(&service.spec))
+        })
+    }
+}

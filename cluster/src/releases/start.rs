@@ -1,0 +1,204 @@
+//! Starts a release: validates all its changes of services, supersedes its predecessor, and applies the first stage.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+use prost::Message;
+
+use super::history::{self, is_in_stack};
+use super::{Draft, Monitor, Validator, baseline, dependencies, handover, live_service, specs};
+use crate::api::{
+    Release, ReleaseAction, ReleaseBaseline, ReleaseBlob, ReleaseOptions, ReleasePlan, ReleaseService, ReleaseStage,
+    ReleaseState, ReleaseStep, StartReleaseRequest,
+};
+use crate::error::Error;
+use crate::model::{Blob, BlobKind, Service, ServiceSpec};
+use crate::store::releases::{is_active, release_key};
+use crate::store::{AdmissionState, View};
+
+/// What a release does to one service.
+pub(crate) struct ServiceChange {
+    pub id: String,
+    pub action: ReleaseAction,
+    /// The new spec, without a registry password; the current one if the service is kept or removed.
+    pub spec: ServiceSpec,
+}
+
+/// Adds Docker's wording for a refused step, such as "failed to create service web".
+pub(crate) fn step_error(step: &str, name: &str, error: &Error) -> Error {
+    Error::new(error.kind(), format!("failed to {step} {name}: {error}"))
+}
+
+pub(crate) struct Start<'a> {
+    pub validator: &'a dyn Validator,
+    pub request: &'a StartReleaseRequest,
+    /// The state before the release changed any secret or config.
+    pub before: &'a View,
+    /// In the order of the client's plan.
+    pub changes: Vec<ServiceChange>,
+}
+
+impl Start<'_> {
+    /// Adds the release to a draft that has its networks, secrets and configs. Returns its number.
+    pub(crate) fn store(&self, draft: &mut Draft) -> Result<u64, Error> {
+        let stack = &self.request.stack;
+        let service_ids = self.changes.iter().map(|change| change.id.clone()).collect();
+        let outcome = self.try_changes(draft.clone(), &service_ids)?;
+        let route_moves = handover::find_route_moves(self.validator, draft.view(), outcome.view(), &service_ids)?;
+        self.admit_idle_services(draft);
+        self.record_existing_stack(draft)?;
+        let mut release = self.new_release(draft.view(), self.request.options.clone(), draft.now_ns());
+        let mut steps: Vec<_> =
+            self.changes.iter().map(|it| self.plan_step(it, draft.view(), outcome.view())).collect();
+        steps.extend(self.external_services(draft.view(), &release.blobs).map(|entry| (entry, ReleaseStep::default())));
+        let mut plan = ReleasePlan { route_moves, ..ReleasePlan::default() };
+        (release.services, plan.steps) = dependencies::order_steps(steps, outcome.view()).into_iter().unzip();
+        let baseline = baseline::capture(self.before, &release, &plan, draft.now_ns());
+        record_needs(&mut release, &plan, &baseline);
+        supersede_latest(draft, stack);
+        history::write_data(draft, &history::plan_key(stack), &plan.encode_to_vec())?;
+        history::write_data(draft, &history::baseline_key(stack), &baseline.encode_to_vec())?;
+        let (number, mut monitor) = (release.number, Monitor::new(&release, 0, true));
+        store_with_document(draft, release, &self.request.document)?;
+        super::advance(self.validator, draft, stack, &mut monitor);
+        draft.apply(history::trim_history(draft.view(), stack));
+        Ok(number)
+    }
+
+    /// The state after all changes.
+    fn try_changes(&self, mut trial: Draft, peers: &BTreeSet<String>) -> Result<Draft, Error> {
+        if let Some(change) = self.changes.iter().duplicates_by(|change| &change.spec.annotations.name).next() {
+            return Err(Error::bad_argument(format!(
+                "the release lists service {} twice",
+                change.spec.annotations.name
+            )));
+        }
+        self.changes.iter().filter(|it| it.action == ReleaseAction::Remove).for_each(|it| trial.remove_service(&it.id));
+        for ServiceChange { id, action, spec } in &self.changes {
+            let step = match action {
+                ReleaseAction::Create => "create service",
+                ReleaseAction::Update => "update service",
+                ReleaseAction::Keep | ReleaseAction::Remove => continue,
+            };
+            let service = self.validator.with_spec(trial.view(), id, spec.clone(), peers);
+            trial.put_service(service.map_err(|error| step_error(step, &spec.annotations.name, &error))?);
+        }
+        Ok(trial)
+    }
+
+    /// Keeps the release from holding an existing service that has had no task, such as a cron service before its first run.
+    fn admit_idle_services(&self, draft: &mut Draft) {
+        for service in self.changes.iter().filter_map(|change| live_service(self.before, &change.id)) {
+            if self.before.admission(&service) == AdmissionState::Never && !super::is_held(self.before, &service) {
+                draft.apply(draft.view().admit_spec(&service));
+            }
+        }
+    }
+
+    fn plan_step(&self, change: &ServiceChange, view: &View, outcome: &View) -> (ReleaseService, ReleaseStep) {
+        let current = live_service(view, &change.id);
+        let mut step = ReleaseStep::default();
+        let mut entry = ReleaseService {
+            name: change.spec.annotations.name.clone(),
+            service_id: change.id.clone(),
+            ..ReleaseService::default()
+        };
+        if let Some(service) = live_service(outcome, &change.id) {
+            entry = new_entry(&service, ReleaseStage::Waiting);
+            step.conditions.clone_from(&service.spec.after);
+            if change.action != ReleaseAction::Keep {
+                step.spec = Some(specs::following_current_versions(view, service.spec.clone()).into());
+                step.planned_fingerprint = current.as_ref().map(|it| specs::fingerprint(&it.spec)).unwrap_or_default();
+                step.keeps_replicas = current.as_ref().is_some_and(|it| it.spec.mode == service.spec.mode);
+            }
+        }
+        entry.set_action(change.action);
+        entry.spec_version = current.map_or(0, |service| service.spec_version);
+        entry.message = "waits for the other services of the release".to_owned();
+        (entry, step)
+    }
+
+    /// The other services that got a new version of one of the release's secrets or configs.
+    fn external_services(&self, view: &View, blobs: &[ReleaseBlob]) -> impl Iterator<Item = ReleaseService> {
+        let listed: BTreeSet<&str> = self.changes.iter().map(|change| change.id.as_str()).collect();
+        let updated = view.services().values().filter(move |service| {
+            self.before.services().get(&service.id).is_some_and(|old| old.spec_version != service.spec_version)
+                && !listed.contains(service.id.as_str())
+                && !service.spec.mode.is_job()
+                && blobs.iter().any(|blob| service.uses_secret_or_config(&blob.id))
+        });
+        let action = ReleaseAction::Update.into();
+        updated.map(move |it| ReleaseService { action, is_external: true, ..new_entry(it, ReleaseStage::Applied) })
+    }
+
+    fn new_release(&self, view: &View, options: Option<ReleaseOptions>, now_ns: i64) -> Release {
+        let stack = &self.request.stack;
+        let is_part = |blob: &&Blob| blob.kind != BlobKind::Login && is_in_stack(&blob.annotations, stack);
+        Release {
+            id: self.validator.new_id(),
+            stack: stack.clone(),
+            number: view.latest_release(stack).map_or(0, |latest| latest.number) + 1,
+            options: Some(options.unwrap_or_default()),
+            started_at_ns: now_ns,
+            previous_good: view.restorable_releases(stack).first().map_or(0, |good| good.number),
+            blobs: view.blobs().values().map(AsRef::as_ref).filter(is_part).map(specs::current_version).collect(),
+            ..Release::default()
+        }
+    }
+
+    /// Makes the state of a stack that was deployed without releases its first release.
+    fn record_existing_stack(&self, draft: &mut Draft) -> Result<(), Error> {
+        let StartReleaseRequest { stack, baseline_document, .. } = self.request;
+        if baseline_document.is_empty() || draft.view().latest_release(stack).is_some() {
+            return Ok(());
+        }
+        let options = ReleaseOptions { message: "State before the first release".to_owned(), ..Default::default() };
+        let mut release = self.new_release(self.before, Some(options), draft.now_ns());
+        let live = self.before.services().values().filter(|service| !service.pending_delete);
+        let services = live.filter(|service| is_in_stack(&service.spec.annotations, stack));
+        release.services = services.sorted_by_key(|it| it.name()).map(|it| new_entry(it, ReleaseStage::Done)).collect();
+        history::end_release(&mut release, ReleaseState::Succeeded, draft.now_ns());
+        if release.services.is_empty() { Ok(()) } else { store_with_document(draft, release, baseline_document) }
+    }
+}
+
+fn new_entry(service: &Service, stage: ReleaseStage) -> ReleaseService {
+    ReleaseService {
+        name: service.name().to_owned(),
+        service_id: service.id.to_string(),
+        stage: stage.into(),
+        image: service.spec.task.container.image.clone(),
+        mounted_images: specs::mounted_images(&service.spec).collect(),
+        spec_version: service.spec_version,
+        ..ReleaseService::default()
+    }
+}
+
+fn store_with_document(draft: &mut Draft, mut release: Release, document: &[u8]) -> Result<(), Error> {
+    let mut content = specs::hash(document);
+    content.extend(release.blobs.iter().flat_map(Message::encode_to_vec));
+    release.content_digest = specs::hash(&content);
+    history::write_data(draft, &release_key(&release.stack, release.number), document)?;
+    history::put_release(draft, release);
+    Ok(())
+}
+
+/// Lists what the compressed plan and baseline refer to, so that it is kept.
+fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBaseline) {
+    let saved = || baseline.services.iter().filter_map(|saved| Some(baseline::saved_service(saved, None)?.spec));
+    let pending = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
+    let blobs = saved().chain(pending).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
+    release.needed_blobs = blobs.unique_by(|blob| (blob.id.clone(), blob.version)).collect();
+    let images =
+        |spec: ServiceSpec| specs::mounted_images(&spec).chain([spec.task.container.image.clone()]).collect_vec();
+    release.baseline_images = saved().flat_map(images).unique().collect();
+}
+
+fn supersede_latest(draft: &mut Draft, stack: &str) {
+    if let Some(mut release) = draft.view().latest_release(stack).filter(|latest| is_active(latest)).cloned() {
+        let has_failed = release.state() == ReleaseState::Running && release.failure.is_some();
+        let state = if has_failed { ReleaseState::Failed } else { ReleaseState::Superseded };
+        history::end_release(&mut release, state, draft.now_ns());
+        history::put_release(draft, release);
+    }
+}

@@ -1,0 +1,79 @@
+//! Tests of routes, ports and capacity that pass from one service to another.
+
+use super::*;
+use crate::routes::RouteResolver;
+
+fn routed(image: &str, host: &str) -> ServiceSpec {
+    ServiceSpec { routes: vec![format!("{host}:80")], ..one(image) }
+}
+
+/// The name of the service that has the route.
+fn owner(site: &Site, host: &str) -> String {
+    let resolved = RouteResolver::default().resolve(&site.world.view);
+    let owner = resolved.services.iter().find(|it| it.routes.iter().any(|route| route.matcher.to_string() == host));
+    owner.expect("the route has no owner").service_name.clone()
+}
+
+fn assert_served(site: &Site) {
+    let tasks = site.world.up(&site.id(&owner(site, "a.test")));
+    assert!(tasks.iter().any(|task| !task.endpoint.route_ports.is_empty()), "{:#?}", site.release());
+}
+
+#[test]
+fn a_route_moves_only_when_its_new_owner_can_serve_it() {
+    let mut site = Site::with(&[("older", one("v1"))]);
+    site.deploy(&[("older", one("v1")), ("web", routed("v1", "a.test"))]);
+    for (file, state, expected) in [
+        (vec![("web", one("v1")), ("older", routed("v1", "a.test"))], ReleaseState::Succeeded, "older"),
+        (vec![("renamed", routed("missing", "a.test"))], ReleaseState::Failed, "older"),
+        (vec![("renamed", routed("v2", "a.test"))], ReleaseState::Succeeded, "renamed"),
+        (
+            vec![("renamed", one("v2")), ("front", after(routed("v1", "a.test"), "renamed", Healthy))],
+            ReleaseState::Succeeded,
+            "front",
+        ),
+    ] {
+        site.start(&file).unwrap();
+        assert_eq!((site.finish_checking(assert_served), owner(&site, "a.test").as_str()), (state, expected));
+    }
+    assert!(site.world.view.standby_services().is_empty() && site.service("renamed").unwrap().spec.routes.is_empty());
+}
+
+#[test]
+fn routes_are_swapped_in_one_commit_and_a_lasting_conflict_is_refused() {
+    let file = |blue, green| [("blue", routed("v1", blue)), ("green", routed("v1", green))];
+    let mut site = Site::with(&file("a.test", "b.test"));
+    let before = site.world.transactions();
+    assert!(site.start(&file("a.test", "a.test")).unwrap_err().message().contains("a.test"));
+    site.start(&file("b.test", "a.test")).unwrap();
+    assert_eq!([owner(&site, "a.test"), owner(&site, "b.test")], ["green", "blue"]);
+    assert_eq!((site.world.transactions(), site.finish()), (before + 1, ReleaseState::Succeeded));
+}
+
+#[test]
+fn a_pruned_service_keeps_its_port_until_its_successor_may_start_and_gets_it_back() {
+    let mut site = Site::with(&[("old", published(one("v1"), 8080))]);
+    assert_eq!(site.deploy(&shop("bad", published(one("v2"), 8080))), ReleaseState::Failed);
+    assert_eq!(site.running("old"), ["v1"]);
+    let id = site.id("old");
+    site.options.atomic = true;
+    assert_eq!(site.deploy(&shop("m1", published(one("bad"), 8080))), ReleaseState::RolledBack);
+    assert_ne!(site.id("old"), id);
+    assert_eq!((site.running("old"), site.service("app"), site.service("migrate")), (vec!["v1"], None, None));
+}
+
+#[test]
+fn a_service_waits_for_the_update_that_frees_its_port() {
+    let mut site = Site::with(&shop("m1", published(one("v1"), 8080)));
+    let file = [shop("m2", one("v2")), vec![("front", published(one("v1"), 8080))]].concat();
+    assert_eq!((site.deploy(&file), site.running("front")), (ReleaseState::Succeeded, vec!["v1"]));
+}
+
+#[test]
+fn a_pruned_service_goes_early_if_its_reservation_is_needed() {
+    let mut large = replicated(2, "v1");
+    large.task.resources.reservations.memory_bytes =
+        crate::sim::machine::description("").resources.unwrap().memory_bytes;
+    let mut site = Site::with(&[("old", large.clone())]);
+    assert_eq!(site.deploy(&[("new", large)]), ReleaseState::Succeeded);
+}

@@ -1,0 +1,180 @@
+//! Tests of conditions, time limits, changes by hand and atomic rollbacks.
+
+use skep_common::ErrorKind;
+
+use super::*;
+use crate::api::{CreateNetworkRequest, NetworkSpec};
+use crate::control::REQUEST_METADATA;
+use crate::model::{UpdateConfig, UpdateFailureAction, UpdateOrder};
+
+#[test]
+fn a_release_starts_in_one_commit_or_not_at_all_and_only_once() {
+    let mut site = Site::new();
+    let before = site.world.transactions();
+    let spec = Some(NetworkSpec { annotations: Some(annotations("back")), ..NetworkSpec::default() });
+    site.resources.push(Change::CreateNetwork(CreateNetworkRequest { spec }));
+    site.put_blob(BlobKind::Config, "conf", "1");
+    let resources = site.resources.clone();
+    let refused = site.start(&shop("m1", on_network(one("v1"), "other"))).unwrap_err();
+    assert_eq!(refused.message(), "failed to create service app: network other not found");
+    site.resources = resources;
+    let plan = site.plan(&shop("m1", with_config(on_network(one("v1"), "back"))));
+    for _ in 0..2 {
+        let mut request = Request::new(plan.clone());
+        request.metadata_mut().insert(REQUEST_METADATA, "key".parse().unwrap());
+        assert_eq!(site.submit(request).unwrap().number, 1);
+    }
+    assert_eq!(site.world.transactions(), before + 1);
+    assert_eq!((site.service("app").unwrap().virtual_ips().len(), site.stage("app")), (1, ReleaseStage::Waiting));
+    assert_eq!(site.finish(), ReleaseState::Succeeded);
+}
+
+#[test]
+fn a_failed_job_withholds_indirect_dependents_and_cron_services_only() {
+    let file = |migration: &str, version: &str| {
+        let mut file = shop(migration, one("same"));
+        file.extend([
+            ("web", after(one(version), "app", Healthy)),
+            ("report", cron(migration)),
+            ("free", one(version)),
+        ]);
+        file
+    };
+    let with_new = |file| [file, vec![("new", after(one("v2"), "app", Healthy))]].concat();
+    let mut site = Site::with(&file("m1", "v1"));
+    assert_eq!(site.deploy(&with_new(file("bad", "v2"))), ReleaseState::Failed);
+    site.ticks(10);
+    assert_eq!(site.failure(), ("migrate", ReleaseFailureKind::JobFailed));
+    assert_eq!(["web", "free", "new"].map(|name| site.running(name).concat()), ["v1", "v2", ""]);
+    assert_eq!(site.service("report").unwrap().spec.task.container.image, "m1");
+    assert_eq!(site.deploy(&with_new(file("m2", "v2"))), ReleaseState::Succeeded);
+    assert_eq!(["web", "new"].map(|name| site.running(name).concat()), ["v2", "v2"]);
+}
+
+#[test]
+fn a_slow_job_causes_no_write_and_no_timer() {
+    let mut site = Site::with(&shop("m1", one("v1")));
+    site.start(&shop("endless", one("v2"))).unwrap();
+    site.ticks(10);
+    let before = site.world.transactions();
+    site.ticks(60);
+    assert_eq!((site.world.transactions(), site.release().state()), (before, ReleaseState::Running));
+    assert_eq!(site.driver.step().now_or_never(), Some(None));
+}
+
+#[test]
+fn a_timeout_survives_elections_and_wrong_clocks() {
+    let mut site = Site::with(&shop("m1", one("v1")));
+    site.options.timeout_ns = 40 * SECOND;
+    site.start(&shop("endless", one("v2"))).unwrap();
+    for _ in 0..3 {
+        site.ticks(12);
+        site.world.change_leader(3600 * SECOND);
+        site.driver = site.world.control.release_driver();
+    }
+    assert_eq!(site.release().state(), ReleaseState::Running);
+    site.world.set_clock_back(9000 * SECOND);
+    site.ticks(12);
+    assert_eq!((site.failure(), site.stage("app")), (("migrate", ReleaseFailureKind::Timeout), ReleaseStage::Skipped));
+}
+
+#[test]
+fn a_canary_suspends_the_limits_until_it_is_promoted() {
+    let update = Some(UpdateConfig { canary: 1, ..UpdateConfig::default() });
+    let file =
+        |image| [("api", ServiceSpec { update, ..replicated(2, image) }), ("web", after(one(image), "api", Healthy))];
+    let mut site = Site::with(&file("v1"));
+    (site.options.timeout_ns, site.options.atomic) = (50 * SECOND, true);
+    site.start(&file("v2")).unwrap();
+    site.ticks(80);
+    assert_eq!([site.stage("api"), site.stage("web")], [ReleaseStage::Canary, ReleaseStage::Waiting]);
+    site.world.promote_service(&site.id("api")).unwrap();
+    assert_eq!(site.finish(), ReleaseState::Succeeded);
+    site.options.rollback_to = 1;
+    assert_eq!(site.deploy(&file("v1")), ReleaseState::Succeeded, "a rollback has no canary");
+}
+
+#[test]
+fn a_pending_step_keeps_a_scale_and_overwrites_no_other_change() {
+    let mut site = Site::with(&shop("m1", one("v1")));
+    site.start(&shop("m2", one("v2"))).unwrap();
+    site.world.update_service(&site.id("app"), scale(2)).unwrap();
+    assert_eq!((site.finish(), site.running("app")), (ReleaseState::Succeeded, vec!["v2"; 2]));
+    site.options.atomic = true;
+    site.start(&shop("m1", one("v3"))).unwrap();
+    site.world.update_service(&site.id("app"), image("hotfix")).unwrap();
+    assert_eq!((site.finish(), site.failure()), (ReleaseState::Failed, ("app", ReleaseFailureKind::Refused)));
+    assert_eq!(site.service("app").unwrap().spec.task.container.image, "hotfix");
+}
+
+#[test]
+fn a_superseded_release_applies_nothing_and_a_stale_plan_is_refused() {
+    let mut site = Site::with(&shop("m1", one("v1")));
+    site.start(&shop("m2", one("v2"))).unwrap();
+    assert_eq!((site.deploy(&shop("m2", one("v1"))), site.running("app")), (ReleaseState::Succeeded, vec!["v1"]));
+    assert_eq!(site.world.view.releases_of(STACK)[1].state(), ReleaseState::Superseded);
+    site.start(&shop("m1", one("v3"))).unwrap();
+    let stale = site.plan(&shop("m1", one("v1")));
+    site.finish();
+    assert_eq!(site.submit(Request::new(stale)).unwrap_err().kind(), ErrorKind::OutOfSequence);
+}
+
+#[test]
+fn an_atomic_release_returns_past_a_failed_one_without_running_jobs() {
+    let file = |migration, app| [shop(migration, one(app)), vec![("worker", with_config(one("w")))]].concat();
+    let mut site = Site::new();
+    site.put_blob(BlobKind::Config, "conf", "1");
+    assert_eq!(site.deploy(&file("m1", "v1")), ReleaseState::Succeeded);
+    let specs = |site: &Site| ["migrate", "app", "worker"].map(|name| site.service(name).unwrap().spec.clone());
+    let good = specs(&site);
+    site.put_blob(BlobKind::Config, "conf", "2");
+    assert_eq!(site.deploy(&file("bad", "v2")), ReleaseState::Failed);
+    site.options.atomic = true;
+    site.world.set_fate("m1", Fate::Fails);
+    assert_eq!(site.deploy(&[file("m2", "v3"), vec![("new", one("missing"))]].concat()), ReleaseState::RolledBack);
+    assert_eq!(site.failure(), ("new", ReleaseFailureKind::NoProgress));
+    assert_eq!((specs(&site), site.running("app"), site.service("new")), (good, vec!["v1"], None));
+    assert_eq!(site.world.view.blobs_named("conf").next().unwrap().version, 1);
+}
+
+#[test]
+fn an_automatic_rollback_of_one_service_returns_the_others() {
+    let careful = |image| with_policy(one(image), UpdateOrder::StartFirst, UpdateFailureAction::Rollback);
+    let mut site = Site::with(&[("web", careful("v1")), ("worker", one("v1"))]);
+    site.options.atomic = true;
+    assert_eq!(site.deploy(&[("web", careful("bad")), ("worker", one("v2"))]), ReleaseState::RolledBack);
+    assert_eq!((site.failure(), site.running("worker")), (("web", ReleaseFailureKind::RolledBack), vec!["v1"]));
+}
+
+#[test]
+fn a_rollback_that_cannot_converge_ends_too() {
+    let mut site = Site::with(&[("web", one("v1"))]);
+    site.options.atomic = true;
+    site.world.set_fate("v1", Fate::IsRejected);
+    assert_eq!(site.deploy(&[("web", one("bad"))]), ReleaseState::Failed);
+    assert_eq!(site.release().rollback_failure.as_ref().unwrap().service, "web");
+}
+
+#[test]
+fn a_stack_without_a_good_release_keeps_its_services_and_its_failed_job() {
+    let file = |migration| [shop(migration, one("v1")), vec![("db", one("db"))]].concat();
+    let mut site = Site::new();
+    assert_eq!(site.deploy(&file("bad")), ReleaseState::Failed);
+    site.options.atomic = true;
+    assert_eq!(site.deploy(&file("missing")), ReleaseState::Failed);
+    site.ticks(10);
+    assert_eq!([site.running("db").len(), site.running("app").len()], [1, 0]);
+}
+
+#[test]
+fn a_large_stack_starts_in_several_commits() {
+    let mut site = Site::new();
+    let names = Vec::from_iter((0..12).map(|number| format!("s{number}")));
+    let mut spec = one("v1");
+    spec.task.container.env = vec![format!("A={}", "x".repeat(100_000)); 5];
+    names[..3].iter().for_each(|name| site.put_blob(BlobKind::Config, name, vec![1; 900_000]));
+    let before = site.world.transactions();
+    let plan = site.plan(&Vec::from_iter(names.iter().map(|name| (name.as_str(), spec.clone()))));
+    site.submit(Request::new(StartReleaseRequest { document: Vec::new(), ..plan })).unwrap();
+    assert_eq!((site.world.view.services().len(), site.world.transactions() - before), (12, 5));
+}

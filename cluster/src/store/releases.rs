@@ -1,0 +1,91 @@
+//! Queries about stack releases, and about the images, secrets and configs that they keep.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+
+use super::View;
+use super::records::RecordBody;
+use crate::api::{Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState};
+use crate::model::Service;
+
+pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The number of distinct good releases whose images and secrets are kept.
+const RESTORABLE_MAX: usize = 5;
+/// The prefix of the empty records that mark standby services. No stack's key starts with a slash.
+pub(crate) const STANDBY_PREFIX: &str = "/standby/";
+
+/// Keys sort by number.
+pub(crate) fn release_key(stack: &str, number: u64) -> String {
+    format!("{stack}/{number:020}")
+}
+
+/// Whether the leader still works on the release.
+pub(crate) fn is_active(release: &Release) -> bool {
+    matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)
+}
+
+impl View {
+    fn records_under<T: RecordBody>(&self, prefix: &str) -> Vec<(&str, &T)> {
+        let start = [T::PREFIX, prefix].concat();
+        let rest = self.records.range(start.clone()..);
+        rest.map_while(|(id, record)| id.strip_prefix(&start).zip(T::from_record(record))).collect()
+    }
+
+    /// Oldest first.
+    pub(crate) fn releases_of(&self, stack: &str) -> Vec<&Release> {
+        self.records_under(&format!("{stack}/")).into_iter().map(|(_, release)| release).collect()
+    }
+
+    pub(crate) fn latest_release(&self, stack: &str) -> Option<&Release> {
+        self.releases_of(stack).pop()
+    }
+
+    /// The latest release of each stack. Only these can be active.
+    pub(crate) fn latest_releases(&self) -> impl Iterator<Item = &Release> {
+        let all = self.records::<Release>().map(|(_, release)| release);
+        all.coalesce(|older, newer| if older.stack == newer.stack { Ok(newer) } else { Err((older, newer)) })
+    }
+
+    /// The last good releases that differ from each other, newest first.
+    pub(crate) fn restorable_releases(&self, stack: &str) -> Vec<&Release> {
+        let good = self.releases_of(stack).into_iter().rev().filter(|it| it.state() == ReleaseState::Succeeded);
+        good.unique_by(|release| &release.content_digest).take(RESTORABLE_MAX).collect()
+    }
+
+    fn active_and_restorable_releases(&self) -> impl Iterator<Item = &Release> {
+        self.latest_releases().flat_map(|latest| {
+            self.restorable_releases(&latest.stack).into_iter().chain(is_active(latest).then_some(latest))
+        })
+    }
+
+    /// The images that pending steps and rollbacks need.
+    pub(crate) fn release_images(&self) -> BTreeSet<&String> {
+        let services = self.active_and_restorable_releases().flat_map(|release| &release.services);
+        let images = services.flat_map(|service| service.mounted_images.iter().chain([&service.image]));
+        let baselines = self.latest_releases().flat_map(|release| &release.baseline_images);
+        images.chain(baselines).filter(|image| !image.is_empty()).collect()
+    }
+
+    /// The versions of a secret, config or registry login that pending steps and rollbacks need.
+    pub(crate) fn versions_kept_by_releases(&self, blob_id: &str) -> BTreeSet<u64> {
+        let configs = self.records::<Release>().flat_map(|(_, release)| &release.blobs).filter(|it| !it.is_secret);
+        let recent = self.active_and_restorable_releases().flat_map(|release| &release.blobs);
+        let needed = self.latest_releases().flat_map(|release| &release.needed_blobs);
+        configs.chain(recent).chain(needed).filter(|blob| blob.id == blob_id).map(|blob| blob.version).collect()
+    }
+
+    /// Why a release does not let a new service start. After the release has ended, a change by hand lifts the hold.
+    pub(crate) fn release_hold_reason(&self, service: &Service) -> Option<&str> {
+        let release = self.latest_release(service.spec.annotations.labels.get(STACK_LABEL)?)?;
+        let entry = release.services.iter().find(|entry| entry.service_id == *service.id)?;
+        let is_held = matches!(entry.stage(), ReleaseStage::Waiting | ReleaseStage::Skipped | ReleaseStage::Reverting)
+            || entry.stage() == ReleaseStage::Failed && entry.failure_kind() == ReleaseFailureKind::Refused;
+        (is_held && (is_active(release) || entry.spec_version == service.spec_version)).then_some(&entry.message)
+    }
+
+    /// The IDs of the services that are taking over a route. They lose every conflict, so its old owner still serves it.
+    pub(crate) fn standby_services(&self) -> BTreeSet<String> {
+        self.records_under::<ReleaseData>(STANDBY_PREFIX).into_iter().map(|(id, _)| id.to_owned()).collect()
+    }
+}
