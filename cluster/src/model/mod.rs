@@ -13,6 +13,7 @@ mod autoscale;
 pub(crate) mod calendar;
 mod cluster;
 pub mod constraints;
+mod convergence;
 mod convert;
 mod ids;
 mod log;
@@ -52,6 +53,7 @@ pub(crate) use autoscale::Load;
 pub(crate) use cluster::{
     Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat_period,
 };
+pub use convergence::{LOOPBACK_ONLY, PROGRESS_TIMEOUT_DEFAULT_NS, ServiceTasks, StallTimer};
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};
 pub(crate) use log::{BrokerRequest, LogBatch, TaskLine};

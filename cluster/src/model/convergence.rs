@@ -1,0 +1,204 @@
+//! Which tasks decide whether a service has converged, and how long it has been stalled. The leader and waiting clients
+//! share these rules.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::duration::SECOND_NS;
+
+use super::{
+    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, RestartCondition, Service, Task, TaskSlot, TaskState, is_dirty,
+};
+use crate::api::{ServiceCheck, ServiceOutcome};
+
+/// The default limit on time without progress. A new task also has this long to listen on the port of a route.
+pub const PROGRESS_TIMEOUT_DEFAULT_NS: i64 = 180 * SECOND_NS;
+
+/// The warning of a port tunnel whose server is out of the HTTP proxy's reach. It is part of the protocol.
+pub const LOOPBACK_ONLY: &str = "listens only on the loopback address";
+
+/// A service with its tasks and their nodes.
+#[derive(Debug)]
+pub struct ServiceTasks<'a> {
+    service: &'a Service,
+    tasks: Vec<(&'a Task, Option<&'a Node>)>,
+}
+
+impl<'a> ServiceTasks<'a> {
+    /// Takes all tasks of the service, including ended ones.
+    pub fn new(service: &'a Service, tasks: impl Iterator<Item = (&'a Task, Option<&'a Node>)>) -> Self {
+        Self { service, tasks: tasks.collect() }
+    }
+
+    /// The current task of each slot: among up-to-date tasks, the one with the lowest desired state, then the newest.
+    pub fn newest_per_slot(&self) -> BTreeMap<TaskSlot, &'a Task> {
+        let service = self.service;
+        let rank = |task: &'a Task| (Reverse(task.desired_state as i32), task.creation_order_key());
+        let mut newest: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
+        for &(task, node) in &self.tasks {
+            // On a drained node, a task runs until its replacement does.
+            let is_leaving = task.slot > 0 && task.is_running_as_desired();
+            // On a paused node, a global service gets no replacement for an ended task.
+            let is_final = |node: &Node| task.slot == 0 && !task.is_desired_to_run() && !node.may_take_tasks();
+            let keeps_task = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
+            let keeps_slot = || task.slot > 0 && self.is_finished_without_restart(task);
+            let is_gone = !task.node_id.is_empty() && !node.is_some_and(keeps_task) && !keeps_slot();
+            let stays_old = is_leaving && node.is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
+            if is_gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
+                continue;
+            }
+            if newest.get(&task.task_slot()).is_none_or(|other| rank(other) <= rank(task)) {
+                newest.insert(task.task_slot(), task);
+            }
+        }
+        // A node that no longer meets a global service's constraints has only its history.
+        newest.retain(|_, task| task.slot > 0 || task.is_desired_to_run() || self.is_finished_without_restart(task));
+        newest
+    }
+
+    /// The task of each slot in a job's current run: the one that completed, or else the newest.
+    pub fn job_tasks(&self) -> BTreeMap<TaskSlot, &'a Task> {
+        let rank = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
+        let mut slots: BTreeMap<TaskSlot, (&Task, Option<&Node>)> = BTreeMap::new();
+        for &(task, node) in self.tasks.iter().filter(|(task, _)| task.job_iteration == self.service.job_iteration()) {
+            if slots.get(&task.task_slot()).is_none_or(|(other, _)| rank(other) < rank(task)) {
+                slots.insert(task.task_slot(), (task, node));
+            }
+        }
+        // A global job does without a node that it has lost.
+        slots.retain(|_, (task, node)| {
+            task.slot > 0 || node.is_some_and(Node::may_take_tasks) || task.is_desired_to_run() || task.has_exited()
+        });
+        slots.into_iter().map(|(slot, (task, _))| (slot, task)).collect()
+    }
+
+    /// The filled and the desired number of slots, if the service is scaling up while its canary waits. Old tasks that
+    /// keep failing count as filled: the canary may fix them.
+    pub fn canary_scale_progress(&self) -> Option<(usize, usize)> {
+        let Mode::Replicated(replicas) = self.service.spec.mode else { return None };
+        let expected = usize::try_from(self.service.effective_replicas(replicas)).unwrap_or(usize::MAX);
+        let fills_slot = |task: &&Task| {
+            let is_starting = task.state() < TaskState::Running && task.made_at_version >= self.service.spec_version;
+            task.desired_state != TaskState::Remove && !is_starting
+        };
+        let filled: BTreeSet<_> =
+            self.tasks.iter().map(|(task, _)| *task).filter(fills_slot).map(Task::task_slot).collect();
+        (filled.len() < expected).then_some((filled.len(), expected))
+    }
+
+    /// Whether an update had to skip every task.
+    pub fn are_all_outdated(&self) -> bool {
+        let newest = self.newest_per_slot();
+        if !newest.is_empty() {
+            let is_newest = |task: &Task| newest.get(&task.task_slot()).is_some_and(|other| other.id == task.id);
+            return self.tasks.iter().all(|&(task, node)| !is_newest(task) || is_dirty(self.service, task, node));
+        }
+        // The skipped tasks of a global service do not count for their slots.
+        let desired = || self.tasks.iter().filter(|(task, _)| task.slot == 0 && task.is_desired_to_run());
+        desired().next().is_some()
+            && desired()
+                .all(|(task, node)| node.is_some_and(|it| self.service.update_skips_slot(&task.task_slot(), it)))
+    }
+
+    /// Whether the task ended by itself or with its node, and its restart policy will not replace it.
+    pub fn is_finished_without_restart(&self, task: &Task) -> bool {
+        let policy = task.spec.restart;
+        let is_limited = policy.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
+        let runs_once = task.slot > 0 && policy.is_some_and(|it| it.condition == RestartCondition::None);
+        // Until it has the service's current settings, it may get another try.
+        (runs_once || task.has_exited())
+            && !task.is_desired_to_run()
+            && is_limited
+            && task.spec == self.service.spec.task
+    }
+
+    /// What is wrong with a service that will not change any more, with the task that shows it.
+    pub fn final_failure(&self) -> Option<(String, Option<&'a Task>)> {
+        if self.are_all_outdated() {
+            return Some(("no task is updated until its node takes tasks again: see `skep node ls`".into(), None));
+        }
+        self.newest_per_slot().into_values().find_map(|task| {
+            let (id, reason) = (&task.id, task.end_reason());
+            let cause = if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
+                format!("task {id} still runs with its old settings: {reason}; change that, or roll it back")
+            } else if task.state() != TaskState::Complete && self.is_finished_without_restart(task) {
+                format!("task {id} has failed, and its restart policy does not restart it: {reason}")
+            } else {
+                return None;
+            };
+            Some((cause, Some(task)))
+        })
+    }
+}
+
+impl Service {
+    /// How long a task must run before it counts as stable, in nanoseconds.
+    pub fn monitor_period_ns(&self, is_rollback: bool) -> i64 {
+        let config = if is_rollback { self.spec.rollback } else { self.spec.update };
+        config.and_then(|config| config.monitor_ns).filter(|period| *period > 0).unwrap_or(MONITOR_DEFAULT_NS)
+    }
+}
+
+impl Task {
+    /// Whether it ended without being stopped.
+    pub(crate) fn has_exited(&self) -> bool {
+        matches!(self.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+    }
+
+    /// Why an ended task no longer runs.
+    pub(crate) fn end_reason(&self) -> &str {
+        match self.status.err.as_str() {
+            "" if self.state() == TaskState::Complete => "it exited with 0",
+            "" => "it had to leave its node",
+            error => error,
+        }
+    }
+}
+
+/// Adds up the time for which a service has been stalled since its last progress. Work pauses the timer without resetting
+/// it, so a crash loop reaches any limit.
+#[derive(Debug, Clone, Default)]
+pub struct StallTimer {
+    best_progress: u64,
+    stalled_ns: i64,
+    /// The time of the last check, if that found a stall.
+    stalled_at_ns: Option<i64>,
+}
+
+impl StallTimer {
+    /// Records a check at a monotonic time, and returns the nanoseconds without progress; 0 unless it is stalled now.
+    pub fn observe(&mut self, check: &ServiceCheck, now_ns: i64) -> i64 {
+        let elapsed = self.stalled_at_ns.take().map_or(0, |since| now_ns.saturating_sub(since).max(0));
+        self.stalled_ns = self.stalled_ns.saturating_add(elapsed);
+        if check.progress > self.best_progress {
+            (self.best_progress, self.stalled_ns) = (check.progress, 0);
+        }
+        if check.outcome() != ServiceOutcome::Stalled {
+            return 0;
+        }
+        self.stalled_at_ns = Some(now_ns);
+        self.stalled_ns
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_pauses_the_stall_timer_and_only_new_progress_resets_it() {
+        use ServiceOutcome::{Stalled, Working};
+        let mut timer = StallTimer::default();
+        for (now_ns, outcome, progress, expected) in [
+            (10, Stalled, 1, 0),
+            (15, Working, 1, 0),
+            (100, Stalled, 0, 5),
+            (102, Stalled, 1, 7),
+            (110, Stalled, 2, 0),
+            (111, Stalled, 2, 1),
+        ] {
+            let check = ServiceCheck { outcome: outcome.into(), progress, ..ServiceCheck::default() };
+            assert_eq!(timer.observe(&check, now_ns), expected, "at {now_ns}");
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Checks that a converged service accepts connections on the ports of its routes, through tunnels to its tasks.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use itertools::Itertools;
+
+use super::verdict;
+use crate::api::tunnel_part::Part;
+use crate::api::{
+    CheckServicesRequest, CheckServicesResponse, ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome,
+};
+use crate::env::Clock;
+use crate::logs::LogBroker;
+use crate::model::{LOOPBACK_ONLY, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd};
+use crate::routes::serving_port;
+use crate::store::View;
+
+/// Nodes of an earlier schema level try only the loopback address, so their refusal proves nothing.
+const PROXY_ADDRESS_SINCE: u32 = 3;
+/// How a node's error ends for `ECONNREFUSED`.
+const CONNECTION_REFUSED: &str = "(os error 111)";
+/// The time for one probe of all tasks at one port.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
+/// A refusal is final only after this many more probes: a server may close its port while it reloads.
+const CONFIRMATIONS: usize = 2;
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
+/// How many tasks of a service, and how many services, are probed at once.
+const PARALLELISM: usize = 4;
+
+/// The result of connecting to one task, or to all. Among tasks, the lowest decides.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Answer {
+    Accepted,
+    Unknown(String),
+    LoopbackOnly,
+    Refused,
+}
+
+/// Answers the request `CheckServices`.
+pub(crate) async fn check_services(
+    broker: &LogBroker,
+    clock: &dyn Clock,
+    view: &View,
+    request: &CheckServicesRequest,
+) -> CheckServicesResponse {
+    let checks: Vec<_> =
+        request.service_ids.iter().map(|id| check_and_probe(broker, clock, view, request, id)).collect();
+    CheckServicesResponse { checks: stream::iter(checks).buffered(PARALLELISM).collect().await }
+}
+
+async fn check_and_probe(
+    broker: &LogBroker,
+    clock: &dyn Clock,
+    view: &View,
+    request: &CheckServicesRequest,
+    id: &str,
+) -> ServiceCheck {
+    let Some(service) = view.services().get(id).filter(|service| !service.pending_delete) else {
+        let cause = "the service was removed".to_owned();
+        let detail = ReleaseFailure { service: id.into(), service_id: id.into(), cause, ..ReleaseFailure::default() };
+        let outcome = ServiceOutcome::Failed.into();
+        return ServiceCheck { service_id: id.into(), outcome, detail: Some(detail), progress: 0 };
+    };
+    let check = verdict::check_with_dependencies(view, service, u64::MAX, clock.now_ns()).check;
+    if request.probe_routes && check.outcome() == ServiceOutcome::Converged && needs_probe(view, service) {
+        return probe_routes(broker, clock, view, service, check, request.progress_timeout_ns).await;
+    }
+    check
+}
+
+/// Whether proxies send requests to tasks of the service.
+pub(crate) fn needs_probe(view: &View, service: &Service) -> bool {
+    view.enabled_proxy().is_some()
+        && !service.route_ports().is_empty()
+        && view.tasks_of_service(&service.id).any(|task| task.is_running_as_desired())
+}
+
+/// Amends the check of a converged service. If all tasks refuse a route's connections, it is stalled until one has run for
+/// `grace_ns` (0: the default), and then it has failed. If a probe is not possible, it stays converged, with a warning as
+/// its cause.
+pub(crate) async fn probe_routes(
+    broker: &LogBroker,
+    clock: &dyn Clock,
+    view: &View,
+    service: &Service,
+    mut check: ServiceCheck,
+    grace_ns: i64,
+) -> ServiceCheck {
+    let grace_ns = if grace_ns > 0 { grace_ns } else { PROGRESS_TIMEOUT_DEFAULT_NS };
+    let running = view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired());
+    let tasks: Vec<&Task> = running.map(|task| &**task).sorted_by_key(|task| task.status.running_at_ns).collect();
+    let Some(&oldest) = tasks.first() else { return check };
+    let is_final = clock.now_ns().abs_diff(oldest.status.running_at_ns) >= grace_ns.unsigned_abs();
+    let prober =
+        Prober { broker, clock, view, service, tasks, confirmations: if is_final { CONFIRMATIONS } else { 0 } };
+    let routes: Vec<&RoutePort> = service.route_ports().iter().unique_by(|route| route.port).collect();
+    let probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
+    let answers = join_all(probes).await;
+    let detail = check.detail.get_or_insert_default();
+    // `route ls` splits this, and finds each part's route by " port N ".
+    detail.cause = answers.iter().zip(routes).filter_map(|(answer, route)| describe_answer(answer, route)).join("; ");
+    if answers.iter().any(|answer| *answer >= Answer::LoopbackOnly) {
+        detail.set_kind(ReleaseFailureKind::RouteRefused);
+        detail.task_id = oldest.id.to_string();
+        check.set_outcome(if is_final { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
+    }
+    check
+}
+
+fn describe_answer(answer: &Answer, RoutePort { route, port, .. }: &RoutePort) -> Option<String> {
+    let remedy = match answer {
+        Answer::Accepted => return None,
+        Answer::Unknown(reason) => return Some(format!("cannot check port {port} of route {route}: {reason}")),
+        Answer::LoopbackOnly => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
+        Answer::Refused => "check the port, or add a health check if the server starts slowly".to_owned(),
+    };
+    Some(format!("route {route}: connection refused on port {port} by every task: {remedy}"))
+}
+
+struct Prober<'a> {
+    broker: &'a LogBroker,
+    clock: &'a dyn Clock,
+    view: &'a View,
+    service: &'a Service,
+    tasks: Vec<&'a Task>,
+    confirmations: usize,
+}
+
+impl Prober<'_> {
+    async fn probe_port(&self, port: u32) -> Answer {
+        let mut answer = self.probe_tasks(port).await;
+        for _ in 0..self.confirmations {
+            if answer < Answer::LoopbackOnly {
+                break;
+            }
+            self.clock.sleep(CONFIRMATION_DELAY).await;
+            answer = self.probe_tasks(port).await;
+        }
+        answer
+    }
+
+    /// Connects to tasks until one accepts.
+    async fn probe_tasks(&self, port: u32) -> Answer {
+        let connections: Vec<_> = self.tasks.iter().map(|task| self.connect(task, port)).collect();
+        let probe = async {
+            let (mut answers, mut best) = (stream::iter(connections).buffer_unordered(PARALLELISM), Answer::Refused);
+            while best != Answer::Accepted
+                && let Some(answer) = answers.next().await
+            {
+                best = best.min(answer);
+            }
+            best
+        };
+        let answer = self.clock.timeout(PROBE_TIMEOUT, probe).await;
+        answer.unwrap_or_else(|_| Answer::Unknown("its tasks did not answer in time".into()))
+    }
+
+    async fn connect(&self, task: &Task, target: u32) -> Answer {
+        let Some(port) = serving_port(self.service, task, target).and_then(|port| u16::try_from(port).ok()) else {
+            return Answer::Refused;
+        };
+        let (end, nothing) = (Some(TunnelEnd::Port(port)), stream::empty().boxed());
+        let first = match self.broker.open_tunnel(&task.node_id, task.id.clone(), end, nothing).await {
+            Ok(mut parts) => parts.next().await.and_then(|message| message.ok()?.part),
+            Err(error) => return Answer::Unknown(error.to_string()),
+        };
+        let level = self.view.node_of(task).and_then(|node| node.description.as_ref()).map_or(0, |it| it.level);
+        interpret_reply(first, self.view.node_name(&task.node_id), level)
+    }
+}
+
+/// Interprets the first message of a tunnel from a node with this schema level.
+fn interpret_reply(first: Option<Part>, node: &str, level: u32) -> Answer {
+    match first {
+        Some(Part::Opened(opened)) if opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => Answer::LoopbackOnly,
+        Some(Part::Opened(_)) => Answer::Accepted,
+        Some(Part::Failed(failed)) if !failed.message.ends_with(CONNECTION_REFUSED) => Answer::Unknown(failed.message),
+        Some(Part::Failed(_)) if level >= PROXY_ADDRESS_SINCE => Answer::Refused,
+        Some(Part::Failed(_)) => {
+            Answer::Unknown(format!("it is closed on the loopback address, and node {node} is too old to try others"))
+        }
+        _ => Answer::Unknown(format!("the connection to node {node} was lost")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::TunnelFailed;
+
+    #[test]
+    fn only_a_refusal_from_a_current_node_counts_as_refused() {
+        let failure = |errno| {
+            let message = format!("cannot connect: {}", std::io::Error::from_raw_os_error(errno));
+            Some(Part::Failed(TunnelFailed { message, exit_code: 1 }))
+        };
+        assert_eq!(interpret_reply(failure(111), "a", 3), Answer::Refused);
+        for (reply, level) in [(failure(111), 2), (failure(110), 3), (None, 3)] {
+            assert!(matches!(interpret_reply(reply, "a", level), Answer::Unknown(_)));
+        }
+    }
+}

@@ -1,0 +1,399 @@
+//! Judges whether a service has converged, is working towards that, is stalled or has failed. Pure.
+//!
+//! Slow is not stalled: a pull, a running job or a health check's start period may take any time. A service is stalled
+//! when a task is blocked or keeps failing, and no other task is at work.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::duration::SECOND_NS;
+
+use crate::api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome};
+use crate::model::{
+    HISTORY_DEFAULT, Mode, Service, ServiceTasks, Task, TaskSlot, TaskState, UpdateState, updated_in_place,
+};
+use crate::orchestrator::conditions::{CANNOT_START, Condition, check_dependency};
+use crate::orchestrator::slots::task_may_still_run;
+use crate::store::View;
+
+/// With this many failures, a service's slot is in a crash loop.
+const CRASH_LOOP_FAILURES: usize = 2;
+/// The same for a job, which often retries until its database is up.
+const JOB_CRASH_LOOP_FAILURES: usize = 4;
+/// An attempt has left a crash loop when it has lasted twice as long as any failed one, and this much longer.
+const RECOVERY_MARGIN_NS: i64 = 10 * SECOND_NS;
+/// Time for a node to report that it cannot change a running container.
+const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
+
+/// The state of a service at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct Verdict {
+    pub check: ServiceCheck,
+    /// When it may change without a change in the store, in nanoseconds since the epoch.
+    pub recheck_at_ns: Option<i64>,
+}
+
+/// Judges a service. A rollback that began after the spec version `applied_version` is a failure once it has ended.
+pub(crate) fn check_service(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
+    let mut judge = Judge::new(view, service, now_ns);
+    let Finding { outcome, kind, cause, task } = judge.judge_service(applied_version);
+    let detail = ReleaseFailure {
+        kind: kind.into(),
+        service: service.name().to_owned(),
+        service_id: service.id.to_string(),
+        task_id: task.map(|task| task.id.to_string()).unwrap_or_default(),
+        cause,
+    };
+    let (service_id, progress) = (service.id.to_string(), judge.settled as u64);
+    let check = ServiceCheck { service_id, outcome: outcome.into(), detail: Some(detail), progress };
+    Verdict { check, recheck_at_ns: judge.recheck_at_ns }
+}
+
+/// As [`check_service`], but a wait for dependencies is a stall if none of them is at work.
+pub(crate) fn check_with_dependencies(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
+    let mut verdict = check_service(view, service, applied_version, now_ns);
+    if verdict.check.outcome() != ServiceOutcome::WaitingForDependency {
+        return verdict;
+    }
+    let (mut pending, mut visited, mut blocker) = (Vec::from_iter(&service.spec.after), BTreeSet::new(), None);
+    while let Some(dependency) = pending.pop() {
+        let Some(other) = view.existing_service(&dependency.service).filter(|it| visited.insert(&it.id)) else {
+            continue;
+        };
+        let Verdict { check, recheck_at_ns } = check_service(view, other, other.spec_version, now_ns);
+        verdict.recheck_at_ns = verdict.recheck_at_ns.into_iter().chain(recheck_at_ns).min();
+        verdict.check.progress += check.progress;
+        match check.outcome() {
+            ServiceOutcome::Working | ServiceOutcome::Canary => return verdict,
+            ServiceOutcome::Converged if other.spec.schedule.is_some() => return verdict,
+            ServiceOutcome::Converged => {}
+            ServiceOutcome::WaitingForDependency => pending.extend(&other.spec.after),
+            ServiceOutcome::Stalled | ServiceOutcome::Failed => blocker = check.detail,
+        }
+    }
+    verdict.check.set_outcome(ServiceOutcome::Stalled);
+    if let (Some(detail), Some(blocker)) = (&mut verdict.check.detail, blocker) {
+        detail.cause = format!("{}; service {}: {}", detail.cause, blocker.service, blocker.cause);
+        detail.task_id = blocker.task_id;
+    }
+    verdict
+}
+
+/// The state of a slot, or of a whole service.
+struct Finding<'a> {
+    outcome: ServiceOutcome,
+    kind: ReleaseFailureKind,
+    cause: String,
+    /// The task whose log shows the cause.
+    task: Option<&'a Task>,
+}
+
+impl<'a> Finding<'a> {
+    fn new(outcome: ServiceOutcome, cause: impl Into<String>, task: Option<&'a Task>) -> Self {
+        Self { outcome, kind: ReleaseFailureKind::NoProgress, cause: cause.into(), task }
+    }
+
+    fn failed(kind: ReleaseFailureKind, cause: impl Into<String>, task: Option<&'a Task>) -> Self {
+        Self { kind, ..Self::new(ServiceOutcome::Failed, cause, task) }
+    }
+
+    fn converged() -> Self {
+        Self::new(ServiceOutcome::Converged, "", None)
+    }
+}
+
+struct Judge<'a> {
+    view: &'a View,
+    service: &'a Service,
+    tasks: ServiceTasks<'a>,
+    /// The tasks of each slot that exited by themselves.
+    exited: BTreeMap<TaskSlot, Vec<&'a Task>>,
+    now_ns: i64,
+    /// The number of slots that have reached their goal.
+    settled: usize,
+    recheck_at_ns: Option<i64>,
+}
+
+impl<'a> Judge<'a> {
+    fn new(view: &'a View, service: &'a Service, now_ns: i64) -> Self {
+        let all = || view.tasks_of_service(&service.id).map(|task| &**task);
+        let mut exited: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+        for task in all().filter(|task| task.has_exited() && !task.was_ended_by_platform()) {
+            exited.entry(task.task_slot()).or_default().push(task);
+        }
+        let tasks = ServiceTasks::new(service, all().map(|task| (task, view.node_of(task))));
+        Self { view, service, tasks, exited, now_ns, settled: 0, recheck_at_ns: None }
+    }
+
+    fn all_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
+        self.view.tasks_of_service(&self.service.id).map(|task| &**task)
+    }
+
+    fn update_message(&self) -> &'a str {
+        self.service.update_status.as_ref().map_or("", |status| &status.message)
+    }
+
+    fn judge_service(&mut self, applied_version: u64) -> Finding<'a> {
+        let service = self.service;
+        if service.spec.schedule.is_some() || self.view.is_job_run_skipped(service) {
+            return Finding::converged();
+        }
+        if let Some(held) = self.all_tasks().find(|it| it.is_desired_to_run() && self.has_failed_dependency(it)) {
+            return Finding::failed(ReleaseFailureKind::TasksFailed, &held.waits_for, None);
+        }
+        if service.spec.mode.is_job() {
+            return self.judge_job();
+        }
+        let message = self.update_message();
+        // The status has no field for the task that ended the update, but its message names it.
+        let culprit = self.all_tasks().find(|task| message.split([' ', ':', ';']).any(|word| task.id == *word));
+        let is_undone = service.update_start_spec_version() > applied_version;
+        match service.update_state() {
+            UpdateState::Paused => {
+                Finding::failed(ReleaseFailureKind::Paused, format!("service update paused: {message}"), culprit)
+            }
+            UpdateState::RollbackPaused => {
+                Finding::failed(ReleaseFailureKind::Paused, format!("service rollback paused: {message}"), culprit)
+            }
+            UpdateState::RollbackCompleted if is_undone => {
+                Finding::failed(ReleaseFailureKind::RolledBack, message, culprit)
+            }
+            UpdateState::RollbackStarted if is_undone => {
+                let finding = self.judge_replicas();
+                Finding { cause: format!("{message}; {}", finding.cause), ..finding }
+            }
+            UpdateState::Canary if self.tasks.canary_scale_progress().is_none() => {
+                Finding::new(ServiceOutcome::Canary, message, None)
+            }
+            UpdateState::Canary => {
+                let finding = self.judge_slots(self.all_tasks().filter(|task| task.is_desired_to_run()));
+                finding.unwrap_or_else(|| self.judge_missing_tasks())
+            }
+            _ => self.judge_replicas(),
+        }
+    }
+
+    /// Whether the task is held by a dependency that has failed, and has not been retried since.
+    fn has_failed_dependency(&self, task: &Task) -> bool {
+        task.waits_for.starts_with(CANNOT_START)
+            && self
+                .service
+                .spec
+                .after
+                .iter()
+                .any(|dependency| matches!(check_dependency(self.view, dependency, 0), Condition::Failed(_)))
+    }
+
+    fn judge_replicas(&mut self) -> Finding<'a> {
+        let newest = self.tasks.newest_per_slot();
+        let retried = self.failed_beside_old_tasks(&newest);
+        if let Some(finding) = self.judge_slots(newest.values().copied().chain(retried)) {
+            return finding;
+        }
+        let is_skipped = newest.is_empty() && self.tasks.are_all_outdated();
+        if self.service.phase().is_active() || !self.has_all_slots(&newest) && !is_skipped {
+            return self.judge_missing_tasks();
+        }
+        match self.tasks.final_failure() {
+            Some((cause, task)) => Finding::failed(ReleaseFailureKind::TasksFailed, cause, task),
+            None => Finding::converged(),
+        }
+    }
+
+    /// The last failed attempt on each node where a start-first update of a global service has no current task.
+    fn failed_beside_old_tasks(&self, newest: &BTreeMap<TaskSlot, &Task>) -> Vec<&'a Task> {
+        if self.service.spec.mode != Mode::Global {
+            return Vec::new();
+        }
+        let slots = self.eligible_node_slots().into_iter().filter(|slot| !newest.contains_key(slot));
+        let last =
+            slots.filter_map(|slot| self.exited.get(&slot)?.iter().copied().max_by_key(|it| it.creation_order_key()));
+        last.filter(|task| !self.view.is_task_outdated(self.service, task)).collect()
+    }
+
+    fn judge_job(&mut self) -> Finding<'a> {
+        let tasks = self.tasks.job_tasks();
+        if let Some(finding) = self.judge_slots(tasks.values().copied()) {
+            return finding;
+        }
+        let incomplete: Vec<&Task> = tasks.values().copied().filter(|task| !task.has_completed()).collect();
+        // A node whose task was only stopped gets another.
+        let failed = incomplete.iter().copied().find(|task| task.slot > 0 || task.has_exited());
+        match (self.has_all_slots(&tasks), failed) {
+            (true, Some(task)) => {
+                let (left, all, reason) = (incomplete.len(), tasks.len(), task.end_reason());
+                let cause = format!("the job failed: {left} out of {all} tasks did not complete: {reason}");
+                Finding::failed(ReleaseFailureKind::JobFailed, cause, Some(task))
+            }
+            (true, None) if incomplete.is_empty() => Finding::converged(),
+            _ => self.judge_missing_tasks(),
+        }
+    }
+
+    fn has_all_slots(&self, tasks: &BTreeMap<TaskSlot, &Task>) -> bool {
+        match self.service.spec.mode {
+            Mode::Replicated(replicas) => tasks.len() as u64 == self.service.effective_replicas(replicas),
+            Mode::ReplicatedJob(job) => tasks.len() as u64 >= job.total_completions,
+            Mode::Global | Mode::GlobalJob => {
+                !tasks.is_empty() && self.eligible_node_slots().iter().all(|slot| tasks.contains_key(slot))
+            }
+        }
+    }
+
+    /// The slots that a global service or job should fill.
+    fn eligible_node_slots(&self) -> Vec<TaskSlot> {
+        let meets_constraints = self.service.spec.task.constraint_filter();
+        let nodes = self.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node));
+        nodes.map(|node| TaskSlot::Node(node.id.clone())).collect()
+    }
+
+    /// Judges a service whose up-to-date tasks are all settled, but not all that it needs.
+    fn judge_missing_tasks(&self) -> Finding<'a> {
+        let (service, message) = (self.service, self.update_message());
+        let is_updating = service.phase().is_active();
+        let is_global = matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
+        let (outcome, cause) = match message.find("waits for ").and_then(|start| message.get(start..)) {
+            Some(reason) if is_updating => (ServiceOutcome::WaitingForDependency, reason),
+            _ if !service.allocation_error.is_empty() => (ServiceOutcome::Stalled, service.allocation_error.as_str()),
+            _ if is_global && self.eligible_node_slots().is_empty() => {
+                (ServiceOutcome::Stalled, "no active node meets its constraints: see `skep node ls`")
+            }
+            _ if is_updating => (ServiceOutcome::Working, "replacing tasks"),
+            _ => (ServiceOutcome::Working, "waiting for new tasks"),
+        };
+        Finding::new(outcome, cause, None)
+    }
+
+    /// Judges the current task of each slot; `None` if all are settled. The worst slot gives the cause.
+    fn judge_slots(&mut self, tasks: impl Iterator<Item = &'a Task>) -> Option<Finding<'a>> {
+        let mut findings = Vec::new();
+        for task in tasks {
+            match self.is_settled(task) {
+                true => self.settled += 1,
+                false => findings.push(self.judge_task(task)),
+            }
+        }
+        // A stopping task may hold what a new one needs.
+        let is_working = findings.iter().any(|finding| finding.outcome == ServiceOutcome::Working)
+            || self.all_tasks().any(|task| !task.is_desired_to_run() && task_may_still_run(self.view, task));
+        let worst = findings.into_iter().min_by_key(|finding| {
+            let state = finding.task.filter(|task| !task.has_exited()).map(Task::state);
+            (finding.outcome != ServiceOutcome::Stalled, state)
+        })?;
+        Some(if is_working { Finding { outcome: ServiceOutcome::Working, ..worst } } else { worst })
+    }
+
+    /// Whether the task is stable, or has ended and gets no replacement.
+    fn is_settled(&mut self, task: &'a Task) -> bool {
+        let service = self.service;
+        if service.spec.mode.is_job() {
+            // A retry is created in the commit that gives up the failed task.
+            return task.has_completed() || !task.is_desired_to_run();
+        }
+        if !task.is_running_as_desired() {
+            // A start-first update tries again, whatever the restart policy says.
+            let is_retried = service.phase().is_active() && task.state() != TaskState::Complete;
+            return self.tasks.is_finished_without_restart(task) && !is_retried;
+        }
+        let is_rollback =
+            matches!(service.update_state(), UpdateState::RollbackStarted | UpdateState::RollbackCompleted);
+        let monitor_ns = service.monitor_period_ns(is_rollback);
+        // After a crash loop, only a run that outlasts the previous one shows a recovery.
+        let last = self.failed_attempts(task).pop().filter(|_| task.failures as usize >= CRASH_LOOP_FAILURES);
+        let last = last.filter(|last| last.status.running_at_ns != 0);
+        let last_run_ns = last.map_or(0, |last| last.applied_at_ns().saturating_sub(last.status.running_at_ns).max(0));
+        let changed_at_ns = task.meta.updated_at_ns.min(service.meta.updated_at_ns);
+        self.has_elapsed(task.status.running_at_ns, monitor_ns.saturating_add(last_run_ns))
+            && self.has_elapsed(changed_at_ns, monitor_ns.min(IN_PLACE_REPORT_NS))
+            && updated_in_place(service, task, self.view.node_of(task)).is_none()
+    }
+
+    fn judge_task(&mut self, task: &'a Task) -> Finding<'a> {
+        let error = task.status.err.as_str();
+        if task.is_desired_to_run() && !task.waits_for.is_empty() {
+            return Finding::new(ServiceOutcome::WaitingForDependency, &task.waits_for, None);
+        }
+        if task.state() < TaskState::Running && !error.is_empty() {
+            let is_working = self.waits_for_volume_operation(task);
+            return Finding::new(
+                if is_working { ServiceOutcome::Working } else { ServiceOutcome::Stalled },
+                error,
+                None,
+            );
+        }
+        let failed = self.failed_attempts(task);
+        let reason = failed.last().map_or("see `skep service events`", |last| last.end_reason());
+        if self.is_crash_loop(task, &failed) {
+            return Finding::new(
+                ServiceOutcome::Stalled,
+                format!("its tasks keep failing: {reason}"),
+                failed.last().copied(),
+            );
+        }
+        match failed.last() {
+            Some(last) => Finding::new(ServiceOutcome::Working, format!("a task has failed: {reason}"), Some(last)),
+            None => Finding::new(ServiceOutcome::Working, describe_activity(task), Some(task)),
+        }
+    }
+
+    fn waits_for_volume_operation(&self, task: &Task) -> bool {
+        self.view.operations().filter(|operation| operation.holds_tasks()).any(|operation| {
+            operation.nodes().any(|node| operation.has_any_volume(&task.volume_names(self.view.node(node))))
+        })
+    }
+
+    /// The exited tasks of the slot that had this task's spec, oldest first.
+    fn failed_attempts(&self, task: &Task) -> Vec<&'a Task> {
+        let mut failed = self.exited.get(&task.task_slot()).cloned().unwrap_or_default();
+        failed.retain(|other| other.job_iteration == task.job_iteration && other.spec == task.spec);
+        failed.sort_by_key(|other| other.creation_order_key());
+        failed
+    }
+
+    /// Whether the slot keeps failing, and the current attempt has not outlasted the failed ones.
+    fn is_crash_loop(&mut self, task: &Task, failed: &[&Task]) -> bool {
+        let (policy, is_job) = (task.spec.restart_policy(), self.service.spec.mode.is_job());
+        if is_job && policy.max_attempts > 0 && policy.window_ns == 0 {
+            return false;
+        }
+        let threshold = if is_job { JOB_CRASH_LOOP_FAILURES } else { CRASH_LOOP_FAILURES };
+        // A long attempt or an exit with 0 resets `failures`, so the history counts too, as far as it is kept.
+        let history_limit = self.view.cluster().map_or(HISTORY_DEFAULT, |cluster| cluster.history_limit());
+        let kept = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
+        let count = failed.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
+        if count < kept.clamp(1, threshold) {
+            return false;
+        }
+        if task.desired_state != TaskState::Running || task.state() > TaskState::Running {
+            return true;
+        }
+        let longest_ns = failed.iter().map(|it| it.applied_at_ns().saturating_sub(it.waits_since_ns())).max();
+        let recovery_ns = longest_ns.unwrap_or(0).saturating_mul(2).saturating_add(RECOVERY_MARGIN_NS);
+        !self.has_elapsed(task.waits_since_ns(), recovery_ns)
+    }
+
+    /// Whether a period is over; if not, schedules a check for its end. A start far in the future comes from a wrong
+    /// clock, and is not waited for.
+    fn has_elapsed(&mut self, since_ns: i64, period_ns: i64) -> bool {
+        let is_over = self.now_ns.saturating_sub(since_ns).saturating_abs() >= period_ns;
+        if !is_over {
+            self.recheck_at_ns = self.recheck_at_ns.into_iter().chain([since_ns.saturating_add(period_ns)]).min();
+        }
+        is_over
+    }
+}
+
+fn describe_activity(task: &Task) -> &str {
+    match task.state() {
+        TaskState::Running if task.job_iteration.is_some() => "the job is running",
+        TaskState::Running => "verifying that tasks are stable",
+        _ if !task.waits_out.is_empty() => &task.waits_out,
+        _ if task.awaits_first_health_check() => "a task has started, but is not healthy yet",
+        TaskState::Preparing => "preparing a task's image and container",
+        TaskState::Ready if task.desired_state == TaskState::Ready => "waiting for an old task to stop",
+        _ => "starting tasks",
+    }
+}
+
+#[cfg(test)]
+#[path = "verdict_tests.rs"]
+mod tests;

@@ -1,0 +1,187 @@
+//! Tests the verdicts on services in the simulated swarm.
+
+use super::*;
+use crate::model::{
+    Dependency, PROGRESS_TIMEOUT_DEFAULT_NS, ReplicatedJob, RestartCondition, RestartPolicy, ServiceSpec, StallTimer,
+    UpdateConfig, UpdateFailureAction, UpdateOrder,
+};
+use crate::sim::{Fate, SECOND, World, image, replicated};
+use crate::store::update;
+
+fn world_with(spec: ServiceSpec, fate: Fate) -> World {
+    let mut world = World::new(2, 1);
+    world.set_fate("app", fate);
+    world.add_service("web", spec).unwrap();
+    world
+}
+
+fn job(policy: RestartPolicy) -> ServiceSpec {
+    let mut spec = replicated(1, "app");
+    spec.mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+    spec.task.restart = Some(policy);
+    spec
+}
+
+fn on_failure() -> RestartPolicy {
+    RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() }
+}
+
+/// Waits as a deploy does, for at most 20 minutes. `Working` means that it would wait longer.
+fn wait_with(world: &mut World, mut each_second: impl FnMut(&mut World, usize)) -> (ServiceOutcome, ReleaseFailure) {
+    let (version, mut timer) = (world.view.services()["web"].spec_version, StallTimer::default());
+    for second in 0..1200 {
+        let check = check_with_dependencies(&world.view, &world.view.services()["web"], version, world.now_ns()).check;
+        if timer.observe(&check, world.now_ns()) >= PROGRESS_TIMEOUT_DEFAULT_NS
+            || matches!(check.outcome(), ServiceOutcome::Converged | ServiceOutcome::Failed | ServiceOutcome::Canary)
+        {
+            return (check.outcome(), check.detail.unwrap());
+        }
+        each_second(world, second);
+        world.tick();
+    }
+    (ServiceOutcome::Working, ReleaseFailure::default())
+}
+
+fn wait(world: &mut World) -> (ServiceOutcome, ReleaseFailure) {
+    wait_with(world, |_, _| {})
+}
+
+/// Fails the tasks that have run for this many seconds.
+fn crash_after(world: &mut World, seconds: i64) {
+    let now_ns = world.now_ns();
+    let due = world.up("web").into_iter().filter(|task| now_ns - task.status.running_at_ns >= seconds * SECOND);
+    let failed: Vec<_> = due.filter_map(|task| task.with_later_state(TaskState::Failed, "failed", now_ns)).collect();
+    for mut task in failed {
+        task.status.applied_at_ns = now_ns;
+        world.commit(vec![update(task)]);
+    }
+}
+
+#[test]
+fn good_services_of_every_mode_converge() {
+    let mut one_shot = replicated(1, "app");
+    one_shot.task.restart = Some(on_failure());
+    for (spec, fate) in [
+        (replicated(3, "app"), Fate::Runs),
+        (replicated(0, "app"), Fate::Fails),
+        (ServiceSpec { mode: Mode::Global, ..replicated(1, "app") }, Fate::Runs),
+        (one_shot, Fate::Completes),
+        (job(on_failure()), Fate::Completes),
+        (ServiceSpec { mode: Mode::GlobalJob, ..job(on_failure()) }, Fate::Completes),
+    ] {
+        assert_eq!(wait(&mut world_with(spec.clone(), fate)).0, ServiceOutcome::Converged, "{spec:?}");
+    }
+}
+
+#[test]
+fn a_new_service_that_keeps_failing_stalls_and_names_a_task() {
+    for fate in [Fate::Fails, Fate::FailsToStart, Fate::IsRejected, Fate::Completes] {
+        let (outcome, detail) = wait(&mut world_with(replicated(2, "app"), fate));
+        assert_eq!(outcome, ServiceOutcome::Stalled, "{fate:?}");
+        assert!(detail.cause.contains("keep failing") && !detail.task_id.is_empty(), "{detail:?}");
+    }
+}
+
+#[test]
+fn a_service_without_a_node_stalls() {
+    for mode in [Mode::Replicated(1), Mode::Global, Mode::GlobalJob] {
+        let mut spec = ServiceSpec { mode, ..job(on_failure()) };
+        spec.task.placement.constraints = vec!["node.labels.gpu==yes".into()];
+        let (outcome, detail) = wait(&mut world_with(spec, Fate::Runs));
+        assert!(outcome == ServiceOutcome::Stalled && detail.cause.contains("constraints"), "{mode:?}: {detail:?}");
+    }
+}
+
+#[test]
+fn a_slow_start_a_long_job_and_an_update_delay_are_not_stalls() {
+    assert_eq!(wait(&mut world_with(replicated(1, "app"), Fate::NeverReady)).0, ServiceOutcome::Working);
+    assert_eq!(wait(&mut world_with(job(on_failure()), Fate::Runs)).0, ServiceOutcome::Working);
+    let update = Some(UpdateConfig { parallelism: 1, delay_ns: 300 * SECOND, ..UpdateConfig::default() });
+    let mut world = world_with(ServiceSpec { update, ..replicated(2, "app") }, Fate::Runs);
+    wait(&mut world);
+    world.update_service("web", image("new")).unwrap();
+    assert_eq!(wait(&mut world).0, ServiceOutcome::Converged);
+    assert_eq!(world.images("web"), [("new".to_owned(), 2)].into());
+}
+
+#[test]
+fn a_job_may_retry_slowly_or_run_long_after_many_retries() {
+    let slow = RestartPolicy { delay_ns: Some(200 * SECOND), ..on_failure() };
+    for (policy, fixed_at, fate, expected) in [
+        (slow, 300, Fate::Completes, ServiceOutcome::Converged),
+        (on_failure(), 100, Fate::Runs, ServiceOutcome::Working),
+    ] {
+        let (outcome, _) = wait_with(&mut world_with(job(policy), Fate::Fails), |world, second| {
+            if second == fixed_at {
+                world.set_fate("app", fate);
+            }
+        });
+        assert_eq!(outcome, expected);
+    }
+}
+
+#[test]
+fn endless_retries_stall_even_if_each_attempt_runs_a_while() {
+    for seconds in [0, 100] {
+        let mut world = world_with(job(on_failure()), Fate::Runs);
+        assert_eq!(wait_with(&mut world, |world, _| crash_after(world, seconds)).0, ServiceOutcome::Stalled);
+    }
+}
+
+#[test]
+fn a_known_crash_loop_does_not_converge_by_outlasting_the_monitor_period() {
+    let mut world = world_with(replicated(1, "app"), Fate::Runs);
+    for _ in 0..60 {
+        crash_after(&mut world, 10);
+        world.tick();
+    }
+    assert_eq!(wait_with(&mut world, |world, _| crash_after(world, 10)).0, ServiceOutcome::Stalled);
+    assert_eq!(wait(&mut world).0, ServiceOutcome::Converged);
+}
+
+#[test]
+fn a_restart_policy_that_gives_up_is_a_failure() {
+    let limited = job(RestartPolicy { max_attempts: 8, delay_ns: Some(60 * SECOND), ..on_failure() });
+    let once = ServiceSpec { mode: Mode::Replicated(1), ..job(RestartPolicy { max_attempts: 1, ..on_failure() }) };
+    for (spec, kind) in [(limited, ReleaseFailureKind::JobFailed), (once, ReleaseFailureKind::TasksFailed)] {
+        let (outcome, detail) = wait(&mut world_with(spec, Fate::Fails));
+        assert_eq!((outcome, detail.kind()), (ServiceOutcome::Failed, kind));
+    }
+}
+
+#[test]
+fn a_bad_update_ends_with_every_failure_action_and_order() {
+    for (failure_action, kind) in [
+        (UpdateFailureAction::Pause, ReleaseFailureKind::Paused),
+        (UpdateFailureAction::Rollback, ReleaseFailureKind::RolledBack),
+        (UpdateFailureAction::Continue, ReleaseFailureKind::NoProgress),
+    ] {
+        for (order, mode) in
+            itertools::iproduct!([UpdateOrder::StopFirst, UpdateOrder::StartFirst], [Mode::Replicated(2), Mode::Global])
+        {
+            let update = Some(UpdateConfig { parallelism: 1, failure_action, order, ..UpdateConfig::default() });
+            let mut world = world_with(ServiceSpec { update, mode, ..replicated(2, "old") }, Fate::FailsToStart);
+            wait(&mut world);
+            world.update_service("web", image("app")).unwrap();
+            let (_, detail) = wait(&mut world);
+            assert_eq!(detail.kind(), kind, "{order:?} {mode:?}");
+            assert_eq!(world.view.tasks()[detail.task_id.as_str()].spec.container.image, "app");
+            if kind == ReleaseFailureKind::RolledBack {
+                assert_eq!(wait(&mut world).0, ServiceOutcome::Converged, "an earlier rollback is no failure");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_wait_for_a_dependency_stalls_only_if_the_dependency_does() {
+    for (fate, expected) in [(Fate::NeverReady, ServiceOutcome::Working), (Fate::IsRejected, ServiceOutcome::Stalled)] {
+        let mut world = World::new(1, 1);
+        world.set_fate("db", fate);
+        world.add_service("db", replicated(1, "db")).unwrap();
+        let condition = crate::model::DependencyCondition::Healthy.into();
+        let after = vec![Dependency { service: "db".into(), condition }];
+        world.add_service("web", ServiceSpec { after, ..replicated(1, "app") }).unwrap();
+        assert_eq!(wait(&mut world).0, expected);
+    }
+}
