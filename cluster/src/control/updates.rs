@@ -1,8 +1,8 @@
 //! Pure functions that compute a service's update status and rollback spec when it gets a new spec, or is promoted,
 //! aborted or rolled back.
 //!
-//! Invariant: while an update is paused by a failure, or has an unpromoted canary, no change makes its spec the
-//! previous one.
+//! Invariant: while an update is paused by a failure, has an unpromoted canary, or waits for its dependencies, no
+//! change makes its spec the previous one.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::model::{
     AutoscaleStatus, BlobReference, Phase, PortConfig, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState,
     UpdateStatus, requires_replacement,
 };
-use crate::store::View;
+use crate::store::{AdmissionState, View};
 
 /// The service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
 pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, now_ns: i64) -> Service {
@@ -20,7 +20,7 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, 
     let mut service = Service { spec: wanted, spec_version: view.version() + 1, ..stored.clone() };
     let (present, wanted) = (&stored.spec, &service.spec);
     let redeploys = starts_new_update(view, stored, &service);
-    let is_unproved = has_failed || has_unpromoted_canary(stored);
+    let is_unproved = has_failed || is_held_back(view, stored);
     match &stored.previous_spec {
         // A rollback undoes the unfinished update, not other changes made meanwhile.
         Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
@@ -36,6 +36,7 @@ pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, 
             }
             service.previous_spec = Some(back);
         }
+        None if has_only_held_tasks(view, stored) => {}
         // Submitting the same spec again must not overwrite the previous spec.
         _ if !present.has_same_settings(wanted) => {
             service.previous_spec_version = stored.spec_version;
@@ -139,6 +140,20 @@ fn carry_service_settings_into_rollback(
     labels.retain(|key, _| has.contains_key(key) || !had.contains_key(key));
     labels.extend(has.clone().into_iter().filter(|(key, value)| had.get(key) != Some(value)));
     back
+}
+
+/// Whether its spec still needs a promotion or its dependencies before all tasks may get it.
+fn is_held_back(view: &View, service: &Service) -> bool {
+    has_unpromoted_canary(service)
+        || view.admission(service) == AdmissionState::Withheld
+        || has_only_held_tasks(view, service)
+}
+
+/// Whether its tasks still wait for their first start. A rollback to its spec would bypass their conditions.
+fn has_only_held_tasks(view: &View, service: &Service) -> bool {
+    !service.spec.mode.is_job()
+        && view.admission(service) == AdmissionState::Never
+        && view.tasks_of_service(&service.id).next().is_some()
 }
 
 /// Whether its running or paused update has an unpromoted canary.
@@ -247,8 +262,8 @@ pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message
     spec::check_service(view, &mut previous, Some(&stored.id)).map_err(|error| rollback_error(stored, &error))?;
     view.force_update_to_change_egress(&stored.spec, &mut previous);
     let mut service = stored.clone();
-    // Going back once more would give it to all tasks, without a canary.
-    (service.previous_spec, service.previous_spec_version) = match has_unpromoted_canary(stored) {
+    // Going back once more would give it to all tasks, without a canary or its conditions.
+    (service.previous_spec, service.previous_spec_version) = match is_held_back(view, stored) {
         true => (None, 0),
         false => (Some(stored.spec.clone()), stored.spec_version),
     };

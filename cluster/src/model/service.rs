@@ -258,7 +258,9 @@ impl Service {
     /// rolled back on failure.
     fn specs_in_use(&self) -> impl Iterator<Item = &ServiceSpec> {
         let is_undone = self.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback);
-        let is_unproved = self.unpromoted_canary_count().is_some() || self.update_state() == UpdateState::Paused;
+        let is_unproved = self.unpromoted_canary_count().is_some()
+            || self.update_state() == UpdateState::Paused
+            || self.update_state() == UpdateState::Updating && !self.spec.after.is_empty();
         self.previous_spec
             .iter()
             .filter(move |_| (is_undone || is_unproved) && self.phase() != Phase::Idle)

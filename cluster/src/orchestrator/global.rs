@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::slots::Slot;
 use super::{Context, Plan, replicated, restart, shutdown_task_action};
 use crate::model::{Node, Service, TaskSlot, TaskState, constraints};
+use crate::store::View;
 
 /// Keeps the task on each eligible node and adds slots for nodes that need one.
 pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
@@ -39,10 +40,10 @@ pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, sl
 }
 
 /// Whether the service's constraints allow a task in this slot. A numbered slot names no node and always passes.
-pub(super) fn constraints_allow_slot(context: &Context<'_>, service: &Service, place: &TaskSlot) -> bool {
+pub(super) fn constraints_allow_slot(view: &View, service: &Service, place: &TaskSlot) -> bool {
     let TaskSlot::Node(id) = place else { return true };
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
-    context.view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
+    view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
 }
 
 /// Whether the slot has a task, or its task exited and the restart policy allows no replacement.

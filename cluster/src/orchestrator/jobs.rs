@@ -49,6 +49,7 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
     }
     let free = |place: &TaskSlot| !begun.contains(place);
     plan.create = match service.spec.mode {
+        _ if context.view.is_job_run_skipped(service) => Vec::new(),
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
             // A scheduled run starts all its tasks at once.

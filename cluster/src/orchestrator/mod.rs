@@ -2,12 +2,13 @@
 //!
 //! One service at a time: [`schedule`] starts a job that is due, [`slots`] groups the tasks, [`replicated`], [`global`] or
 //! [`jobs`] says which slots there should be, [`restart`] looks after tasks that ended or have to move, [`drain`] after
-//! those of drained nodes, and [`update`] replaces the outdated ones step by step. New tasks wait for the services that come
-//! before theirs ([`order`]).
+//! those of drained nodes, and [`update`] replaces the outdated ones step by step. Before all that, [`order`] decides from the
+//! service's dependencies which spec its tasks get.
 //! Everything is derived from committed objects, so a new leader goes on where the old one stopped. A service is looked at
 //! when something of it has changed, or when it is time: see [`dirty_set`].
 
 mod capacity;
+pub(crate) mod conditions;
 mod dirty_set;
 mod drain;
 pub(crate) mod global;
@@ -31,8 +32,9 @@ pub(crate) use reaper::Reaper;
 use std::collections::BTreeSet;
 
 use self::dirty_set::DirtySet;
+use self::order::StartOrder;
 use crate::api::StoreAction;
-use crate::model::{Mode, Service, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
+use crate::model::{Mode, Service, ServiceId, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, View, update as store_update};
 use crate::timing::Timing;
@@ -46,6 +48,8 @@ pub(crate) struct Orchestrator {
     reader: ChangeReader,
     attention: DirtySet,
     over_capacity: OverCapacity,
+    /// The services whose spec or tasks wait.
+    held: BTreeSet<ServiceId>,
 }
 
 impl Orchestrator {
@@ -76,6 +80,10 @@ impl Reconciler for Orchestrator {
             let mut changed = dirty_set::services_affected_by_nodes(view, &news.altered);
             changed.extend(news.services);
             changed.extend(crowded);
+            // Records, which this flag includes, hold and admit services.
+            if news.volumes {
+                changed.extend(self.held.iter().cloned());
+            }
             let later = dirty_set::dependent_services(view, &changed);
             changed.extend(later);
             changed
@@ -89,9 +97,14 @@ impl Reconciler for Orchestrator {
         };
         let mut decision = Decision::default();
         for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
+            self.held.remove(&id);
             let Some(service) = view.services().get(&id).filter(|service| !service.pending_delete) else { continue };
             let mut found = Decision::default();
-            reconcile_service(&context, service, ids, &mut found);
+            let order = StartOrder::for_service(&context, service);
+            if order.stand_in.is_some() || order.hold_reason.is_some() {
+                self.held.insert(id.clone());
+            }
+            reconcile_service(&context, service, &order, ids, &mut found);
             self.attention.record_decision(id, &found);
             decision.merge_decision(found);
         }
@@ -115,27 +128,32 @@ pub(crate) struct Context<'a> {
     pub over_capacity: &'a OverCapacity,
 }
 
-impl<'a> Context<'a> {
-    /// Finds a service by name, ignoring those being removed.
-    fn service_named(&self, name: &str) -> Option<&'a Service> {
-        self.view.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
+fn reconcile_service(
+    context: &Context<'_>,
+    stored: &Service,
+    order: &StartOrder,
+    ids: IdSource<'_>,
+    decision: &mut Decision,
+) {
+    let unit = Vec::from_iter(order.admission.clone().into_iter().chain(order.changed.clone().map(store_update)));
+    if !unit.is_empty() {
+        decision.changes.push(unit);
     }
-}
-
-fn reconcile_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>, decision: &mut Decision) {
-    if schedule::start_due_run(context, service, ids, decision) {
+    if order.changed.is_some() || schedule::start_due_run(context, stored, ids, decision) {
         return;
     }
+    // Every new task is made from `service`. Changes to the service itself, and those in place, start from `stored`.
+    let service = order.stand_in.as_ref().unwrap_or(stored);
     let slots = slots::service_slots(context.view, service);
     if clamp_future_timestamps(context, service, &slots, decision) {
         return;
     }
-    if let Some(changed) = volumes::sync_volume_nodes(context, service, &slots) {
+    if let Some(changed) = volumes::sync_volume_nodes(context, stored, &slots) {
         decision.push_action(store_update(changed));
         return;
     }
     let active: Vec<&Task> = slots.iter().flat_map(slots::Slot::active_tasks).collect();
-    let limited = within_new_limit(service, &active, |task| context.view.node_of(task));
+    let limited = within_new_limit(stored, &active, |task| context.view.node_of(task));
     if !limited.is_empty() && !service.spec.mode.is_job() {
         limited.into_iter().for_each(|task| decision.push_action(store_update(task)));
         return;
@@ -146,17 +164,16 @@ fn reconcile_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>
         Mode::Replicated(replicas) => replicated::plan_replicated_slots(context, service, replicas, slots),
         Mode::ReplicatedJob(_) | Mode::GlobalJob => jobs::plan_job_slots(context, service, slots),
     };
-    if let Some(changed) = volumes::sync_volume_order(service, &plan) {
+    if let Some(changed) = volumes::sync_volume_order(stored, &plan) {
         decision.push_action(store_update(changed));
         return;
     }
-    let order = order::StartOrder::for_service(context, service);
-    let (mut updates, service_change) = match service.spec.mode.is_job() {
+    let (updates, service_change) = match service.spec.mode.is_job() || order.stand_in.is_some() {
         // A job that was changed starts anew.
         true => (BTreeSet::new(), None),
         false => update::plan_rolling_update(context, service, &plan.kept, decision),
     };
-    if let Some(changed) = service_change.or_else(|| order.defer_stop_first_updates(&mut updates, &plan.kept)) {
+    if let Some(changed) = service_change {
         decision.push_action(store_update(changed));
         return;
     }
@@ -167,10 +184,11 @@ fn reconcile_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>
     let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.kept, plan.create.len());
     // A canary is no larger for a larger service.
     let before = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
+    let before = before.filter(|_| order.hold_reason.is_none());
     let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
     for place in plan.create {
         let waits = stopping.contains_key(&place) || taken.contains(&place);
-        if before.as_ref().is_some_and(|before| !global::constraints_allow_slot(context, before, &place)) {
+        if before.as_ref().is_some_and(|before| !global::constraints_allow_slot(context.view, before, &place)) {
             continue;
         }
         let service = before.as_ref().unwrap_or(service);
@@ -179,13 +197,13 @@ fn reconcile_service(context: &Context<'_>, service: &Service, ids: IdSource<'_>
         ));
     }
     for slot in &plan.kept {
-        if update_tasks_in_place(context, service, slot, decision) {
+        if update_tasks_in_place(context, stored, slot, decision) {
             continue;
         }
         let given = restart::SlotInputs {
             replace: updates.contains(&slot.place),
             stopping_ns: stopping.get(&slot.place).copied(),
-            order: &order,
+            order,
             occupant: occupied.get(&slot.place),
         };
         let unit = restart::reconcile_slot(context, service, slot, given, &mut budget, ids, decision);
@@ -255,6 +273,7 @@ pub(crate) fn replace_task(
 ) -> Vec<StoreAction> {
     let over_capacity = &OverCapacity::default();
     let context = Context { view, now_ns, leads_since_ns: now_ns, timing: Timing::default(), over_capacity };
+    let service = &view.admitted_service(service);
     let slot = slots::Slot { place: task.task_slot(), tasks: vec![task] };
     let replacement = Task { failures: 0, ..restart::new_replacement_task(&context, service, &slot, task, ids) };
     vec![shutdown_task_action(task, now_ns), task::create_task_action(replacement)]

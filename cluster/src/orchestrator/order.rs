@@ -1,164 +1,224 @@
-//! Service start order: the new tasks of a service wait until the services that it depends on are ready.
+//! Service start order: admits a spec when its `--after` conditions are met, and decides what runs until then.
 //!
-//! **Only new tasks wait.** The replacement of a task that was already released starts as usual, so a service that has
-//! been up recovers without its dependencies. No running task is stopped for this: an update leaves it alone while its
-//! replacement would have to wait.
+//! **Invariant:** no task starts with a spec that is not admitted. A service that is up goes on with its previous spec,
+//! and never waits to replace a task. Any other service gets tasks that are prepared and held.
 
-use std::cell::OnceCell;
-use std::collections::BTreeSet;
-
-use super::slots::{Slot, task_may_still_run};
-use super::{Context, restart};
-use crate::model::{
-    Dependency, DependencyCondition, Mode, Node, Phase, RestartCondition, Service, Task, TaskSlot, TaskState,
-    UpdateState, UpdateStatus, constraints,
+use super::conditions::{
+    ANY_VERSION, CANNOT_START, Condition, check_dependency, find_dependency, is_rolled_back_since, rollback_cause,
 };
+use super::{Context, update};
+use crate::api::StoreAction;
+use crate::model::{
+    Dependency, Mode, Phase, Service, Task, TaskState, UPDATE_IN_PROGRESS, UpdateFailureAction, UpdateState,
+    UpdateStatus,
+};
+use crate::store::{AdmissionState, View, WAITS_FOR_SERVICE};
 
-/// The prefix of every dependency wait reason.
-const WAIT_REASON_PREFIX: &str = "waits for service";
+/// How the message of a paused update ends if the dependency can still meet its condition.
+const CONTINUES_LATER: &str = ". It continues when that service recovers, and `service rollback` cancels it";
 
-/// The unmet dependency of a service, computed lazily.
-#[derive(Debug)]
-pub(super) struct StartOrder<'a> {
-    context: &'a Context<'a>,
-    service: &'a Service,
-    reason: OnceCell<Option<String>>,
+/// What a service's dependencies allow in this pass.
+#[derive(Debug, Default)]
+pub(super) struct StartOrder {
+    /// The stand-in from which tasks are created while the service's spec is withheld.
+    pub stand_in: Option<Service>,
+    /// Why new tasks are held.
+    pub hold_reason: Option<String>,
+    /// The action that records the spec's admission.
+    pub admission: Option<StoreAction>,
+    /// The service with a new update status.
+    pub changed: Option<Service>,
 }
 
-impl<'a> StartOrder<'a> {
-    /// Creates the start order for one service.
-    pub(super) fn for_service(context: &'a Context<'a>, service: &'a Service) -> Self {
-        Self { context, service, reason: OnceCell::new() }
+impl StartOrder {
+    pub(super) fn for_service(context: &Context<'_>, service: &Service) -> Self {
+        let view = context.view;
+        let state = view.admission(service);
+        if state == AdmissionState::Admitted {
+            return Self::admitted(view, service);
+        }
+        let keeps_previous = state == AdmissionState::Withheld && keeps_previous_spec(view, service);
+        let is_rolling = keeps_previous && !service.spec.mode.is_job();
+        if is_rolling && service.phase() == Phase::Paused && !continues_later(service) {
+            return Self::withheld(view, service, None);
+        }
+        let release_hold = (state == AdmissionState::Never).then(|| view.release_hold_reason(service));
+        let condition = match (check_all_dependencies(view, service, is_rolling), release_hold.flatten()) {
+            (Condition::Met, Some(reason)) => Condition::Waiting(reason.to_owned()),
+            (condition, _) => condition,
+        };
+        match condition {
+            Condition::Met => Self::admitted(view, service),
+            Condition::Waiting(reason) if is_rolling => {
+                Self::withheld(view, service, Some(with_waiting_status(context, service, &reason)))
+            }
+            Condition::Failed(cause) if is_rolling => {
+                Self::withheld(view, service, Some(with_failed_status(context, service, &cause)))
+            }
+            _ if keeps_previous => Self::withheld(view, service, None),
+            condition => Self { hold_reason: to_hold_reason(condition), ..Self::default() },
+        }
     }
 
-    /// Describes the service that must start first, if any.
-    pub(super) fn dependency_wait_reason(&self) -> Option<&str> {
-        let after = &self.service.spec.after;
-        self.reason
-            .get_or_init(|| after.iter().find_map(|before| unmet_dependency_reason(self.context, self.service, before)))
-            .as_deref()
+    fn admitted(view: &View, service: &Service) -> Self {
+        let needs_record =
+            !service.spec.after.is_empty() && !service.is_one_time_job() && view.current_admission(service).is_none();
+        Self {
+            stand_in: None,
+            hold_reason: fresh_start_hold_reason(view, service),
+            admission: needs_record.then(|| view.admit_spec(service)).flatten(),
+            changed: without_dependency_status(service),
+        }
+    }
+
+    fn withheld(view: &View, service: &Service, changed: Option<Service>) -> Self {
+        let stand_in = view.admitted_service(service).into_owned();
+        Self {
+            hold_reason: fresh_start_hold_reason(view, &stand_in),
+            stand_in: Some(stand_in),
+            admission: None,
+            changed: changed.filter(|changed| changed.update_status != service.update_status),
+        }
     }
 
     /// Makes a new task wait if its service has an unmet dependency.
     pub(super) fn hold_task_for_dependencies(&self, task: Task) -> Task {
-        match self.dependency_wait_reason() {
-            Some(reason) => Task { waits_for: reason.to_owned(), desired_state: TaskState::Ready, ..task },
+        match &self.hold_reason {
+            Some(reason) => Task { waits_for: reason.clone(), desired_state: TaskState::Ready, ..task },
             None => task,
         }
     }
+}
 
-    /// Removes from the slots chosen for an update those whose running task would be stopped first. Returns the service
-    /// if its update message changes.
-    pub(super) fn defer_stop_first_updates(
-        &self,
-        chosen: &mut BTreeSet<TaskSlot>,
-        slots: &[Slot<'_>],
-    ) -> Option<Service> {
-        let before = chosen.len();
-        if before > 0 && self.dependency_wait_reason().is_some() {
-            let is_stopped_first = |slot| {
-                Slot::has_running_task(slot) && !restart::uses_start_first_order(self.context, self.service, slot)
-            };
-            for slot in slots {
-                if chosen.contains(&slot.place) && is_stopped_first(slot) {
-                    chosen.remove(&slot.place);
-                }
-            }
-        }
-        let status = self.service.update_status.as_ref().filter(|_| self.service.phase().is_active())?;
-        let said = status
-            .message
-            .split_once(&format!(": {WAIT_REASON_PREFIX}"))
-            .map_or(status.message.as_str(), |(said, _)| said);
-        let message = match self.dependency_wait_reason() {
-            Some(reason) if chosen.len() < before => format!("{said}: {reason}"),
-            Some(_) => return None,
-            None => said.to_owned(),
-        };
-        let update_status = Some(UpdateStatus { message, ..status.clone() });
-        (update_status != self.service.update_status).then(|| Service { update_status, ..self.service.clone() })
+/// Whether the previous spec runs while the current one is withheld. It does not if the user has stopped the service,
+/// perhaps for the migration, or has forced a run of the new spec.
+fn keeps_previous_spec(view: &View, service: &Service) -> bool {
+    if service.spec.schedule.is_none() {
+        return service.has_waiting_status() || service.phase() == Phase::Paused || !is_scaled_to_zero(view, service);
+    }
+    let forced = service.spec.task.force_update;
+    let is_forced = service.previous_spec.as_ref().is_some_and(|previous| previous.task.force_update < forced);
+    // Tasks created since the update, but not for the current run, show that the forced run is over.
+    let is_earlier_run = |task: &Task| {
+        task.made_at_version >= service.spec_version
+            && task.job_iteration.is_some()
+            && task.job_iteration != service.job_iteration()
+    };
+    !is_forced || view.tasks_of_service(&service.id).any(|task| is_earlier_run(task))
+}
+
+/// Whether a replicated service has no replicas, or has started none since it had none.
+fn is_scaled_to_zero(view: &View, service: &Service) -> bool {
+    let Mode::Replicated(replicas) = service.spec.mode else { return false };
+    service.effective_replicas(replicas) == 0
+        || view.admitted_tasks(service).all(|task| task.desired_state == TaskState::Remove)
+}
+
+/// A scheduled run and a scale-up from zero replace no task, so they keep the start order even with an admitted spec.
+/// They do not wait for one-time jobs, whose current run may belong to a later version.
+fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<String> {
+    let is_scaled_up = || {
+        service.phase() == Phase::Idle
+            && is_scaled_to_zero(view, service)
+            && view.current_admission(service).is_none_or(|record| !record.is_rollback)
+    };
+    if service.spec.after.is_empty() || service.spec.schedule.is_none() && !is_scaled_up() {
+        return None;
+    }
+    let is_awaited = |it: &&Dependency| find_dependency(view, it).is_none_or(|other| !other.is_one_time_job());
+    service.spec.after.iter().filter(is_awaited).find_map(|it| to_hold_reason(check_dependency(view, it, ANY_VERSION)))
+}
+
+fn to_hold_reason(condition: Condition) -> Option<String> {
+    match condition {
+        Condition::Met => None,
+        Condition::Waiting(reason) => Some(reason),
+        Condition::Failed(cause) => Some(format!("{CANNOT_START}{cause}")),
     }
 }
 
-/// Describes why a dependency is not met, if it is not.
-fn unmet_dependency_reason(context: &Context<'_>, dependent: &Service, before: &Dependency) -> Option<String> {
-    let name = &before.service;
-    let Some(service) = context.service_named(name) else {
-        return Some(format!("{WAIT_REASON_PREFIX} {name}, which does not exist"));
-    };
-    let what = match before.condition() {
-        DependencyCondition::Started => "start",
-        DependencyCondition::Healthy => "be healthy",
-        DependencyCondition::Completed => "complete",
-    };
-    let is_met =
-        meets_dependency_condition(context, service, before.condition(), is_updated_in_same_deploy(service, dependent));
-    (!is_met).then(|| format!("{WAIT_REASON_PREFIX} {name} to {what}"))
-}
-
-/// Whether the update of `dependent` began while an update of `service` was unfinished, as in a single deploy. The old
-/// tasks of `service` then do not meet the condition.
-fn is_updated_in_same_deploy(service: &Service, dependent: &Service) -> bool {
-    let is_unfinished = match service.phase() {
-        Phase::Idle => service.update_status.is_none(),
-        Phase::Active { .. } => true,
-        Phase::Paused => service.meta.version > dependent.spec_version,
-    };
-    is_unfinished && dependent.update_state() == UpdateState::Updating && service.spec_version < dependent.spec_version
-}
-
-/// Whether every desired slot of the service has a task that meets `condition`.
-fn meets_dependency_condition(
-    context: &Context<'_>,
-    service: &Service,
-    condition: DependencyCondition,
-    only_new: bool,
-) -> bool {
-    let iteration = service.job_iteration();
-    if service.spec.mode.is_job() && iteration.is_none() {
-        return false;
+/// The first failed condition, or else the first unmet one. Only a rolling update waits for a canary's promotion.
+fn check_all_dependencies(view: &View, service: &Service, is_rolling: bool) -> Condition {
+    if let Some(other) = find_rolled_back_dependency(view, service) {
+        return Condition::Failed(rollback_cause(other));
     }
-    let is_done = condition == DependencyCondition::Completed;
-    let live = context.view.tasks_of_service(&service.id).filter(|task| task.state() <= TaskState::Running);
-    let followed: BTreeSet<TaskSlot> = live.map(|task| task.task_slot()).collect();
-    let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
-    let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
-    let awaits_update = |task: &Task| {
-        let is_passed_over =
-            context.view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
-        task.is_desired_to_run() && context.view.is_task_outdated(service, task) && !is_passed_over
-    };
-    let counts = |task: &Task| match condition {
-        _ if task.has_completed() => true,
-        _ if only_new && awaits_update(task) => false,
-        // What runs once would never be seen starting again.
-        DependencyCondition::Started if has_run(task) => !followed.contains(&task.task_slot()),
-        DependencyCondition::Started => {
-            task.is_running_as_desired() || task.is_desired_to_run() && task.awaits_first_health_check()
-        }
-        DependencyCondition::Healthy => task.is_running_as_desired(),
-        DependencyCondition::Completed => false,
-    };
-    let tasks = context.view.tasks_of_service(&service.id);
-    let tasks = tasks.filter(|task| task.job_iteration == iteration && counts(task));
-    let places: BTreeSet<TaskSlot> = tasks.map(|task| task.task_slot()).collect();
-    let filled = places.len() as u64;
-    match service.spec.mode {
-        Mode::Replicated(replicas) => filled >= service.effective_replicas(replicas),
-        Mode::ReplicatedJob(job) => {
-            let completions = service.job_status.map_or(0, |status| status.completions);
-            filled >= if is_done { completions } else { completions.min(job.max_concurrent) }
-        }
-        Mode::Global | Mode::GlobalJob => {
-            let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
-            let is_meant =
-                |node: &&std::sync::Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-            let meant = context.view.nodes().values().filter(is_meant).map(|node| TaskSlot::Node(node.id.clone()));
-            // A node that is paused goes on with what it has begun.
-            let begun = context.view.tasks_of_service(&service.id).filter(|task| {
-                task.job_iteration == iteration && task.is_desired_to_run() && task_may_still_run(context.view, task)
-            });
-            filled > 0 && meant.chain(begun.map(|task| task.task_slot())).all(|place| places.contains(&place))
+    let mut result = Condition::Met;
+    for dependency in &service.spec.after {
+        let other = find_dependency(view, dependency);
+        let accepts_old = !is_rolling && other.is_some_and(|other| other.unpromoted_canary_count().is_some());
+        let since_version = if accepts_old { ANY_VERSION } else { service.update_start_spec_version() };
+        match check_dependency(view, dependency, since_version) {
+            Condition::Met => {}
+            failed @ Condition::Failed(_) => return failed,
+            waiting => match other.and_then(|other| inherited_failure(view, other)) {
+                Some(cause) => return Condition::Failed(cause.to_owned()),
+                None if result == Condition::Met => result = waiting,
+                None => {}
+            },
         }
     }
+    result
+}
+
+/// A dependency that was rolled back after the service got its spec.
+fn find_rolled_back_dependency<'a>(view: &'a View, service: &Service) -> Option<&'a Service> {
+    let since_version = service.update_start_spec_version();
+    service.spec.after.iter().filter_map(|dependency| find_dependency(view, dependency)).find(|other| {
+        is_rolled_back_since(other, since_version)
+            || view.current_admission(other).is_some_and(|it| it.is_rollback && it.spec_version > since_version)
+    })
+}
+
+/// The cause for which the tasks of a dependency cannot start, if one of its own dependencies has failed.
+fn inherited_failure<'a>(view: &'a View, dependency: &'a Service) -> Option<&'a str> {
+    let tasks = view.tasks_of_service(&dependency.id).filter(|task| task.is_desired_to_run());
+    let mut current = tasks
+        .filter(|task| task.job_iteration == dependency.job_iteration() && !view.is_task_outdated(dependency, task));
+    current.find_map(|task| task.waits_for.strip_prefix(CANNOT_START))
+}
+
+fn continues_later(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|status| status.message.ends_with(CONTINUES_LATER))
+}
+
+/// The status of the service's unfinished update, or that of one which starts now.
+fn current_status(context: &Context<'_>, service: &Service) -> UpdateStatus {
+    service.update_status.clone().filter(|_| service.phase() != Phase::Idle).unwrap_or_else(|| UpdateStatus {
+        started_at_ns: context.now_ns,
+        since_version: service.spec_version,
+        ..UpdateStatus::default()
+    })
+}
+
+fn with_waiting_status(context: &Context<'_>, service: &Service, reason: &str) -> Service {
+    let message = format!("{UPDATE_IN_PROGRESS}: {reason}");
+    let status = UpdateStatus { state: UpdateState::Updating, message, ..current_status(context, service) };
+    Service { update_status: Some(status), ..service.clone() }
+}
+
+/// Ends the update. Even with `--update-failure-action continue` it is paused, since its spec must not run.
+fn with_failed_status(context: &Context<'_>, service: &Service, cause: &str) -> Service {
+    // "; " is reserved for what a rollback has to give up.
+    let because = format!("because {}", cause.replace("; ", ", "));
+    if service.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback) {
+        return update::start_automatic_rollback(context, service.clone(), &because);
+    }
+    let remedy = match find_rolled_back_dependency(context.view, service) {
+        Some(_) => ". `service update` resumes it, and `service rollback` cancels it",
+        None => CONTINUES_LATER,
+    };
+    let message = format!("update paused {because}{remedy}");
+    let status = UpdateStatus { state: UpdateState::Paused, message, ..current_status(context, service) };
+    Service { update_status: Some(status), ..service.clone() }
+}
+
+/// The service with its update going on, if its status still says that a dependency stops it.
+fn without_dependency_status(service: &Service) -> Option<Service> {
+    let status = service.update_status.as_ref()?;
+    let (state, message) = match continues_later(service) {
+        true => (UpdateState::Updating, UPDATE_IN_PROGRESS),
+        false => (status.state, status.message.split_once(WAITS_FOR_SERVICE)?.0.trim_end_matches(": ")),
+    };
+    let status = UpdateStatus { state, message: message.to_owned(), ..status.clone() };
+    Some(Service { update_status: Some(status), ..service.clone() })
 }

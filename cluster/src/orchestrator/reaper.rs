@@ -8,10 +8,10 @@ use skep_common::duration::SECOND_NS;
 use super::dirty_set::{DirtySet, services_with_tasks_on};
 use super::single::orphan_retention_deadline_ns;
 use super::slots::{Slot, service_slots, task_may_still_run};
-use crate::api::ObjectKind;
+use crate::api::{Admission, ObjectKind};
 use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{ChangeReader, NodeGroup, View, remove, update};
+use crate::store::{ChangeReader, NodeGroup, View, remove, remove_record, update};
 
 /// A task is orphaned after its node has been unavailable this long.
 pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
@@ -65,6 +65,9 @@ impl Reconciler for Reaper {
         }
         for network in view.networks().values().filter(|n| n.pending_delete && !is_network_in_use(view, &n.id)) {
             decision.push_action(remove(ObjectKind::Network, network.id.as_str()));
+        }
+        for (id, _) in view.records::<Admission>().filter(|(id, _)| !view.services().contains_key(*id)) {
+            decision.push_action(remove_record::<Admission>(id));
         }
         for attachment in view.attachments().values() {
             if view.nodes().get(&attachment.node_id).is_none_or(|node| node.has_left())

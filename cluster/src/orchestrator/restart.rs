@@ -94,7 +94,7 @@ pub(super) struct SlotInputs<'a> {
     /// If a previous task of the slot is stopping, how long that may take, in nanoseconds.
     pub stopping_ns: Option<i64>,
     /// The dependencies that new tasks wait for.
-    pub order: &'a StartOrder<'a>,
+    pub order: &'a StartOrder,
     /// An earlier task that must end first, for a `--single` service.
     pub occupant: Option<&'a Occupant>,
 }
@@ -113,6 +113,9 @@ pub(super) fn reconcile_slot(
     if given.replace {
         return replace_slot_task_for_update(context, service, slot, given.order, ids);
     }
+    if let Some(unit) = discard_outdated_held_tasks(context, service, slot, given.order, ids) {
+        return unit;
+    }
     let Some((newest, older)) = active.split_last() else {
         return restart_ended_slot_if_due(context, service, slot, ids);
     };
@@ -123,7 +126,7 @@ pub(super) fn reconcile_slot(
         if older.iter().any(|t| !lost(t)) {
             return relocate::abort_task_move(context, newest, older);
         }
-        return restart_lost_tasks(context, service, slot, newest, older, ids, decision);
+        return restart_lost_tasks(context, service, slot, newest, ids, decision);
     }
     if !older.is_empty() && newest.state() == TaskState::Running {
         return stop(older);
@@ -133,11 +136,7 @@ pub(super) fn reconcile_slot(
     }
     let failed: Vec<&Task> = older.iter().copied().filter(|t| lost(t)).collect();
     if !failed.is_empty() {
-        let mut unit = stop(&failed);
-        if failed.len() == older.len() && was_any_desired_running(&failed) && !newest.waits_for.is_empty() {
-            unit.push(update(Task { waits_for: String::new(), ..Task::clone(newest) }));
-        }
-        return unit;
+        return stop(&failed);
     }
     if drain::is_moving_off_drained_node(context, newest) {
         return drain::move_off_drained_node(context, service, slot, newest, budget, ids);
@@ -164,7 +163,7 @@ pub(super) fn reconcile_slot(
     if newest.state() == TaskState::Ready
         && newest.spec.single
         && !older.is_empty()
-        && given.order.dependency_wait_reason().is_none()
+        && given.order.hold_reason.is_none()
     {
         // Both tasks already existed when the service was made `--single`.
         return stop(older);
@@ -182,7 +181,6 @@ fn restart_lost_tasks(
     service: &Service,
     slot: &Slot<'_>,
     newest: &Task,
-    older: &[&Task],
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
@@ -193,18 +191,27 @@ fn restart_lost_tasks(
     }
     let mut unit: Vec<_> = slot.active_tasks().map(|t| shutdown_task_action(t, context.now_ns)).collect();
     if restart_policy_allows_restart(newest) {
-        let mut next = new_replacement_task(context, service, slot, newest, ids);
-        if was_any_desired_running(older) {
-            next.waits_for.clear();
-        }
-        unit.push(create_task_action(next));
+        unit.push(create_task_action(new_replacement_task(context, service, slot, newest, ids)));
     }
     unit
 }
 
-/// A slot that has been up restarts without waiting for its dependencies, even through an already created replacement.
-fn was_any_desired_running(tasks: &[&Task]) -> bool {
-    tasks.iter().any(|t| t.desired_state == TaskState::Running)
+/// Shuts down held tasks of another spec, whose conditions were never met. Refills the slot if that empties it.
+fn discard_outdated_held_tasks(
+    context: &Context<'_>,
+    service: &Service,
+    slot: &Slot<'_>,
+    order: &StartOrder,
+    ids: IdSource<'_>,
+) -> Option<Vec<StoreAction>> {
+    let is_obsolete = |task: &&Task| !task.waits_for.is_empty() && context.view.is_task_outdated(service, task);
+    let obsolete = slot.active_tasks().filter(is_obsolete);
+    let unit: Vec<_> = obsolete.map(|task| shutdown_task_action(task, context.now_ns)).collect();
+    match unit.len() {
+        0 => None,
+        count if count < slot.active_tasks().count() => Some(unit),
+        _ => Some(replace_slot_task_for_update(context, service, slot, order, ids)),
+    }
 }
 
 /// Whether a task has ended or must move, and its `successor` is one that a paused update failed to start. It then
@@ -247,7 +254,7 @@ fn restart_ended_slot_if_due(
 
 /// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port,
 /// `max_replicas_per_node` place or guarded volume, the old one must stop first.
-pub(super) fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
     let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
     let is_in_the_way = |task: &Task| task.host_ports().any(|port| wanted.contains(&port));
@@ -283,7 +290,7 @@ fn replace_slot_task_for_update(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    order: &StartOrder<'_>,
+    order: &StartOrder,
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     let start_first = uses_start_first_order(context, service, slot);
@@ -352,7 +359,7 @@ fn release_waiting_task(
     SlotInputs { stopping_ns, order, occupant, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
-    if let Some(reason) = order.dependency_wait_reason().filter(|_| !task.waits_for.is_empty()) {
+    if let Some(reason) = order.hold_reason.as_deref().filter(|_| !task.waits_for.is_empty()) {
         let waits_for = reason.to_owned();
         return (waits_for != task.waits_for).then(|| update(Task { waits_for, ..task.clone() }));
     }

@@ -241,22 +241,7 @@ fn apply_failure_action(
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
         UpdateFailureAction::Rollback if !rollback && has_way_back => {
-            let previous = service.previous_spec.take().unwrap_or_default();
-            service.spec = previous.clone();
-            let without =
-                drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
-            context.view.force_update_to_change_egress(&previous, &mut service.spec);
-            context.view.restrict_in_place_updates(&mut service.spec.task.container);
-            service.previous_spec_version = 0;
-            service.spec_version = context.view.version() + 1;
-            let message = format!("{ROLLED_BACK}{because}{without}");
-            service.update_status = Some(UpdateStatus {
-                state: UpdateState::RollbackStarted,
-                started_at_ns: context.now_ns,
-                since_version: service.spec_version,
-                message,
-                ..UpdateStatus::default()
-            });
+            service = start_automatic_rollback(context, service, &because);
         }
         // A rollback that fails is never rolled back again.
         _ if rollback => {
@@ -269,6 +254,26 @@ fn apply_failure_action(
         }
     }
     Some(service)
+}
+
+/// The service with its failed update being rolled back. `because` continues the status message.
+pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Service, because: &str) -> Service {
+    let previous = service.previous_spec.take().unwrap_or_default();
+    service.spec = previous.clone();
+    let without = drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
+    context.view.force_update_to_change_egress(&previous, &mut service.spec);
+    context.view.restrict_in_place_updates(&mut service.spec.task.container);
+    service.previous_spec_version = 0;
+    service.spec_version = context.view.version() + 1;
+    let message = format!("{ROLLED_BACK}{because}{without}");
+    service.update_status = Some(UpdateStatus {
+        state: UpdateState::RollbackStarted,
+        started_at_ns: context.now_ns,
+        since_version: service.spec_version,
+        message,
+        ..UpdateStatus::default()
+    });
+    service
 }
 
 /// Drops from a rolled-back service the ports and virtual IPs that have since been assigned elsewhere; otherwise none

@@ -1,10 +1,7 @@
 //! Simulation tests of service start order (dependencies).
 
 use super::*;
-use crate::model::{
-    Dependency, DependencyCondition, Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskState, UpdateConfig,
-    UpdateOrder,
-};
+use crate::model::{Dependency, DependencyCondition, Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskState};
 
 pub(super) fn after(mut spec: ServiceSpec, service: &str, condition: DependencyCondition) -> ServiceSpec {
     spec.after.push(Dependency { service: service.into(), condition: condition.into() });
@@ -67,7 +64,7 @@ fn what_was_up_returns_alone_and_what_runs_is_not_updated_before_its_time() {
     assert_eq!(message(&world), "update in progress: waits for service db, which does not exist");
     world.update_service("web", scale(3)).unwrap();
     world.ticks(8);
-    assert_eq!(reasons(&world, "web"), ["Ready: waits for service db, which does not exist"]);
+    assert_eq!(world.images("web"), [("v1".to_owned(), 3)].into());
     world.add_service("db", replicated(1, "db")).unwrap();
     world.ticks(40);
     assert_eq!(world.images("web"), [("v2".to_owned(), 3)].into());
@@ -91,33 +88,6 @@ fn a_task_that_fails_while_it_waits_is_followed_by_one_that_waits() {
     assert_eq!(world.up("web").len(), 1);
 }
 
-/// Start-first, the new task waits while the old one runs.
-#[test]
-fn what_was_up_returns_as_the_task_that_was_to_follow_it() {
-    for is_node_lost in [false, true] {
-        let mut world = World::new(1, 0);
-        world.add_service("db", replicated(1, "db")).unwrap();
-        let mut spec = after(replicated(1, "v1"), "db", DependencyCondition::Healthy);
-        spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, parallelism: 1, ..UpdateConfig::default() });
-        world.add_service("web", spec).unwrap();
-        world.ticks(8);
-        world.remove_service("db").unwrap();
-        world.update_service("web", image("v2")).unwrap();
-        world.ticks(8);
-        assert_eq!(world.images("web"), [("v1".to_owned(), 1)].into());
-        assert_eq!(reasons(&world, "web"), ["Ready: waits for service db, which does not exist"]);
-        if is_node_lost {
-            world.add_node("node1");
-            world.cut("node0");
-        } else {
-            let old = world.up("web")[0].id.clone();
-            world.machines["node0"].with(&old, |container| (container.running, container.exit_code) = (false, 1));
-        }
-        world.ticks(15);
-        assert_eq!(world.images("web"), [("v2".to_owned(), 1)].into(), "{is_node_lost}");
-    }
-}
-
 #[test]
 fn a_global_job_is_not_done_because_its_node_is_paused_or_there_is_none() {
     let mut world = World::new(2, 0);
@@ -135,7 +105,7 @@ fn a_global_job_is_not_done_because_its_node_is_paused_or_there_is_none() {
 }
 
 #[test]
-fn a_rollback_says_what_it_waits_for() {
+fn a_rollback_does_not_wait_for_dependencies() {
     let mut world = World::new(2, 0);
     world.add_service("db", replicated(1, "db")).unwrap();
     world.add_service("web", after(replicated(1, "v1"), "db", DependencyCondition::Healthy)).unwrap();
@@ -146,10 +116,25 @@ fn a_rollback_says_what_it_waits_for() {
     world.roll_back_service("web").unwrap();
     world.ticks(8);
     let message = |world: &World| world.view.services()["web"].update_status.clone().unwrap().message;
-    assert_eq!(message(&world), "manually requested rollback: waits for service db, which does not exist");
-    world.add_service("db", replicated(1, "db")).unwrap();
-    world.ticks(40);
+    assert_eq!(world.images("web"), [("v1".to_owned(), 1)].into());
+    world.ticks(8);
     assert_eq!(message(&world), "rollback completed");
+}
+
+#[test]
+fn services_that_are_scaled_up_from_zero_start_in_order() {
+    let mut world = World::at_level(1, 0, crate::store::LEVEL);
+    world.set_fate("db", Fate::NeverReady);
+    world.add_service("db", replicated(0, "db")).unwrap();
+    world.add_service("web", after(replicated(0, "v1"), "db", DependencyCondition::Healthy)).unwrap();
+    world.ticks(4);
+    world.update_service("db", scale(1)).unwrap();
+    world.update_service("web", scale(1)).unwrap();
+    world.ticks(8);
+    assert_eq!(reasons(&world, "web"), ["Ready: waits for service db to be healthy"]);
+    world.set_fate("db", Fate::Runs);
+    world.ticks(6);
+    assert_eq!(world.up("web").len(), 1);
 }
 
 /// So stacks have their migrations: a service whose task is not restarted.

@@ -179,6 +179,15 @@ impl World {
         world
     }
 
+    /// The same with a store that enforces a schema level.
+    #[cfg(test)]
+    pub(super) fn at_level(nodes: usize, seed: u64, level: u32) -> Self {
+        let mut world = Self::new(nodes, seed);
+        world.commit(vec![update(Cluster { level, ..Cluster::clone(world.view.cluster().unwrap()) })]);
+        world.store.enforce_schema_level();
+        world
+    }
+
     /// Nanoseconds since the epoch.
     pub fn now_ns(&self) -> i64 {
         self.clock.now_ns()

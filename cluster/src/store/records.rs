@@ -40,6 +40,7 @@ record_bodies! {
     BackupRole "backup-role",
     Release "release",
     ReleaseData "release-data",
+    Admission "admission",
 }
 
 fn record_id<T: RecordBody>(key: &str) -> String {

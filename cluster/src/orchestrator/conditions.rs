@@ -1,0 +1,172 @@
+//! Decides whether an `--after` condition is met, may still be met, or has failed.
+
+use std::collections::BTreeSet;
+
+use super::global::{constraints_allow_slot, is_slot_filled};
+use super::slots::{Slot, service_slots, task_may_still_run};
+use crate::model::{
+    Dependency, DependencyCondition, Mode, Phase, RestartCondition, Service, Task, TaskSlot, TaskState,
+    UpdateFailureAction, UpdateState, updated_in_place,
+};
+use crate::store::{View, WAITS_FOR_SERVICE};
+
+/// A `since_version` with which every version of the dependency counts.
+pub(crate) const ANY_VERSION: u64 = u64::MAX;
+
+/// How the wait reason of a task begins whose dependency has failed. The cause follows.
+pub(crate) const CANNOT_START: &str = "cannot start because ";
+
+/// The state of one dependency.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Condition {
+    Met,
+    /// With the reason, such as "waits for service db to be healthy".
+    Waiting(String),
+    /// With the cause, such as "service db was rolled back".
+    Failed(String),
+}
+
+/// Checks a dependency for a change that was requested at the store version `since_version`. Only the version of the
+/// dependency that was being deployed then, or a later one, meets the condition.
+pub(crate) fn check_dependency(view: &View, dependency: &Dependency, since_version: u64) -> Condition {
+    let (name, condition) = (&dependency.service, dependency.condition());
+    let Some(service) = find_dependency(view, dependency) else {
+        return Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name}, which does not exist"));
+    };
+    if is_rolled_back_since(service, since_version) {
+        return Condition::Failed(rollback_cause(service));
+    }
+    let only_new = since_version != ANY_VERSION
+        && match service.phase() {
+            Phase::Idle => service.update_status.is_none(),
+            Phase::Active { .. } => true,
+            Phase::Paused => service.meta.version > since_version,
+        };
+    let ready = ready_slots(view, service, condition, only_new);
+    if has_enough_slots(view, service, condition, &ready) {
+        return match only_new && may_yet_roll_back(view, service, condition) {
+            true => Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to finish its update")),
+            false => Condition::Met,
+        };
+    }
+    if only_new && matches!(service.update_state(), UpdateState::Paused | UpdateState::RollbackPaused) {
+        return Condition::Failed(format!("the update of service {name} is paused"));
+    }
+    if let Some(task) = find_final_failure(view, service, &ready) {
+        return Condition::Failed(match task.status.err.as_str() {
+            "" => format!("service {name} has stopped and is not restarted"),
+            error => format!("service {name} has failed: {error}"),
+        });
+    }
+    let goal = match condition {
+        DependencyCondition::Started => "start",
+        DependencyCondition::Healthy => "be healthy",
+        DependencyCondition::Completed => "complete",
+    };
+    Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to {goal}"))
+}
+
+/// The service that a dependency names, unless it is being removed.
+pub(super) fn find_dependency<'a>(view: &'a View, dependency: &Dependency) -> Option<&'a Service> {
+    view.services_named(&dependency.service).find(|service| !service.pending_delete).map(AsRef::as_ref)
+}
+
+pub(super) fn is_rolled_back_since(service: &Service, since_version: u64) -> bool {
+    service.has_rollback_status() && service.update_start_spec_version() > since_version
+}
+
+pub(super) fn rollback_cause(service: &Service) -> String {
+    format!("service {} was rolled back", service.name())
+}
+
+/// Whether all new tasks run, but a failure within the monitor period would still roll them back. A task that has only
+/// started is not awaited, since its health may depend on the waiting service.
+fn may_yet_roll_back(view: &View, service: &Service, condition: DependencyCondition) -> bool {
+    let healthy = DependencyCondition::Healthy;
+    service.update_state() == UpdateState::Updating
+        && service.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback)
+        && (condition == healthy
+            || service.spec.task.restart_policy().condition == RestartCondition::Any
+                && has_enough_slots(view, service, healthy, &ready_slots(view, service, healthy, true)))
+}
+
+/// The slots with a task that meets `condition`. With `only_new`, tasks that an update will replace do not count.
+fn ready_slots(view: &View, service: &Service, condition: DependencyCondition, only_new: bool) -> BTreeSet<TaskSlot> {
+    let tasks = || view.tasks_of_service(&service.id);
+    let live: BTreeSet<TaskSlot> =
+        tasks().filter(|task| task.state() <= TaskState::Running).map(|task| task.task_slot()).collect();
+    let has_one_try = service.spec.task.restart.is_some_and(|policy| policy.condition == RestartCondition::None);
+    let has_run = |task: &Task| task.state() == TaskState::Complete || has_one_try && task.state() == TaskState::Failed;
+    let has_new_run = tasks().any(|task| has_run(task) && !view.is_task_outdated(service, task));
+    let awaits_update = |task: &Task| {
+        let is_skipped = view.node_of(task).is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
+        // The update of a service whose tasks run once is paused as soon as the first one ends.
+        let is_reached = task.is_desired_to_run() || service.phase() != Phase::Paused || !has_new_run;
+        task.job_iteration.is_none() && is_reached && !is_skipped && view.is_task_outdated(service, task)
+    };
+    let counts = |task: &Task| match condition {
+        _ if task.has_completed() => true,
+        _ if only_new && awaits_update(task) => false,
+        // A task that runs once would never be seen starting again.
+        DependencyCondition::Started if has_run(task) => !live.contains(&task.task_slot()),
+        DependencyCondition::Started => {
+            task.is_running_as_desired() || task.is_desired_to_run() && task.awaits_first_health_check()
+        }
+        DependencyCondition::Healthy => task.is_running_as_desired(),
+        DependencyCondition::Completed => false,
+    };
+    let current = tasks().filter(|task| task.job_iteration == service.job_iteration());
+    current.filter(|task| counts(task)).map(|task| task.task_slot()).collect()
+}
+
+/// Whether every desired slot of the service is among the `ready` ones.
+fn has_enough_slots(
+    view: &View,
+    service: &Service,
+    condition: DependencyCondition,
+    ready: &BTreeSet<TaskSlot>,
+) -> bool {
+    let (iteration, count) = (service.job_iteration(), ready.len() as u64);
+    match service.spec.mode {
+        mode if mode.is_job() && iteration.is_none() => false,
+        _ if view.is_job_run_skipped(service) => true,
+        Mode::Replicated(replicas) => count >= service.effective_replicas(replicas),
+        Mode::ReplicatedJob(job) => {
+            let total = service.job_status.map_or(0, |status| status.completions);
+            count >= if condition == DependencyCondition::Completed { total } else { total.min(job.max_concurrent) }
+        }
+        Mode::Global | Mode::GlobalJob => {
+            let is_allowed = service.spec.task.constraint_filter();
+            let nodes = view.nodes().values().filter(|node| node.may_take_tasks() && is_allowed(node));
+            // A paused node finishes what it has begun.
+            let begun = view.tasks_of_service(&service.id).filter(|task| {
+                task.job_iteration == iteration && task.is_desired_to_run() && task_may_still_run(view, task)
+            });
+            let mut desired = nodes.map(|node| TaskSlot::Node(node.id.clone())).chain(begun.map(|it| it.task_slot()));
+            count > 0 && desired.all(|slot| ready.contains(&slot))
+        }
+    }
+}
+
+/// The last task of a desired slot that is not `ready`, and that no restart, update or scheduled run will fill.
+fn find_final_failure<'a>(view: &'a View, service: &Service, ready: &BTreeSet<TaskSlot>) -> Option<&'a Task> {
+    if service.spec.schedule.is_some() {
+        return None;
+    }
+    let stays_empty = |slot: &Slot<'_>| match &slot.place {
+        TaskSlot::Slot(_) => true,
+        TaskSlot::Node(id) => {
+            view.nodes().get(id).is_some_and(|node| node.may_take_tasks())
+                && constraints_allow_slot(view, service, &slot.place)
+                && is_slot_filled(slot)
+        }
+    };
+    let is_current = |task: &Task| match service.job_iteration() {
+        Some(iteration) => task.job_iteration == Some(iteration),
+        // A change that is applied in place, such as a higher memory limit, also restarts the slot.
+        None => !view.is_task_outdated(service, task) && updated_in_place(service, task, view.node_of(task)).is_none(),
+    };
+    let slots = service_slots(view, service).into_iter().flat_map(Slot::split_by_iteration);
+    let open = slots.filter(|slot| !ready.contains(&slot.place) && stays_empty(slot));
+    open.filter_map(|slot| slot.current_task()).find(|task| !task.is_desired_to_run() && is_current(task))
+}

@@ -1,0 +1,71 @@
+//! A seeded test of deploys that fail at any stage, while tasks, nodes and the leader die and other deploys overtake
+//! them. The real control API, release driver and reconcilers run. The [`oracle`] knows only the deployed files and the
+//! containers on the nodes. The client is gone as soon as it has sent its request.
+//!
+//! `make sim-releases SEED=1 SEEDS=500` runs more seeds.
+
+mod oracle;
+mod scenario;
+mod stack;
+
+use std::ops::Range;
+
+use self::scenario::{Method, Scenario};
+use self::stack::{FAILURES, SERVICES};
+use crate::api::ReleaseState;
+use crate::store::{LEVEL, RECORDS_SINCE};
+
+const DEFAULT_SEEDS: u64 = 8;
+const DEPLOYS_PER_SEED: usize = 5;
+
+fn seeds() -> Range<u64> {
+    let read = |name, default: u64| std::env::var(name).map_or(default, |value| value.parse().unwrap());
+    let first = read("SKEP_RELEASES_SEED", 1);
+    first..first + read("SKEP_RELEASES_SEEDS", DEFAULT_SEEDS)
+}
+
+fn run_random_deploys(seed: u64, level: u32, methods: &[Method]) {
+    let mut scenario = Scenario::new(seed, level, methods[0]);
+    for _ in 0..DEPLOYS_PER_SEED {
+        let file = scenario.random_file();
+        scenario.deploy(file, scenario.pick(methods));
+        for _ in 0..scenario.pick(&[0, 1, 2, 4]) {
+            scenario.ticks(scenario.pick(&[0, 1, 2, 3, 5, 8, 13]));
+            scenario.inject_fault();
+        }
+        // Otherwise the next deploy overtakes this one.
+        if scenario.pick(&[true, true, false]) {
+            scenario.settle();
+        }
+    }
+    scenario.settle();
+    scenario.deploy_good_file(methods[0]);
+}
+
+#[test]
+fn random_releases_start_only_admitted_specs_and_keep_services_up() {
+    seeds().for_each(|seed| run_random_deploys(seed, LEVEL, &[Method::Release, Method::AtomicRelease]));
+}
+
+#[test]
+fn random_updates_without_a_release_start_only_admitted_specs_and_keep_services_up() {
+    for seed in seeds() {
+        run_random_deploys(seed, if seed % 2 == 0 { LEVEL } else { RECORDS_SINCE - 1 }, &[Method::Updates]);
+    }
+}
+
+#[test]
+fn a_failure_at_any_stage_fails_the_release_and_an_atomic_one_returns() {
+    for (method, result) in [(Method::Release, ReleaseState::Failed), (Method::AtomicRelease, ReleaseState::RolledBack)]
+    {
+        // A release does not wait for a scheduled run.
+        let stages = SERVICES.into_iter().filter(|name| *name != "report");
+        for (seed, (name, fate)) in (0..).zip(stages.zip(FAILURES.into_iter().cycle())) {
+            let mut scenario = Scenario::new(seed, LEVEL, method);
+            let file = scenario.new_file(&SERVICES);
+            scenario.set_fate(&file[name], fate);
+            scenario.deploy(file, method);
+            assert_eq!(scenario.settle(), Some(result), "{name}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Judges a run by the deployed files and the containers on the nodes. It never reads the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::stack::{File, dependency_of, good_fate, is_job};
+use crate::sim::{Container, Fate, World};
+
+/// How long a service may be down after the last fault: a restart delay, and the steps of a few tasks.
+const DOWN_SECONDS_MAX: usize = 30;
+
+#[derive(Default)]
+pub(super) struct Oracle {
+    pub(super) files: Vec<File>,
+    pub(super) fates: BTreeMap<String, Fate>,
+    /// The images of jobs that have completed, and of services that have been healthy.
+    proven: BTreeSet<String>,
+    /// For each service that has been up, the seconds for which it has been down.
+    down_seconds: BTreeMap<String, usize>,
+    /// Services that may be down because a bad image of their own was allowed to start.
+    broken: BTreeSet<String>,
+}
+
+fn service_of(image: &str) -> &str {
+    image.split(':').next().unwrap()
+}
+
+fn containers(world: &World) -> impl Iterator<Item = Container> {
+    let reachable = world.machines.iter().filter(|(node, _)| !world.cut_off.contains(*node));
+    reachable.flat_map(|(_, machine)| machine.containers().into_values())
+}
+
+impl Oracle {
+    /// Checks the invariants after one second.
+    pub(super) fn observe(&mut self, world: &World) {
+        let running: BTreeSet<String> = containers(world).filter(|it| it.running).map(|it| it.image).collect();
+        for image in &running {
+            assert!(self.may_run(image), "{image} runs, but its condition was never met");
+        }
+        self.down_seconds.values_mut().for_each(|seconds| *seconds += 1);
+        for image in running {
+            let (name, fate) = (service_of(&image), self.fates[&image]);
+            if fate == Fate::Runs {
+                self.down_seconds.insert(name.to_owned(), 0);
+            }
+            // A job ends within the second in which it is seen. A service is healthy until it crashes.
+            if fate == good_fate(name) || fate == Fate::Fails && !is_job(name) {
+                self.proven.insert(image);
+            }
+        }
+        let file = self.files.last().unwrap();
+        let bad = file.iter().filter(|(name, image)| self.fates[*image] != good_fate(name) && self.may_run(image));
+        self.broken.extend(Vec::from_iter(bad.map(|(name, _)| name.to_string())));
+        self.down_seconds.retain(|name, _| file.contains_key(name.as_str()) && !self.broken.contains(name));
+        for (name, seconds) in &self.down_seconds {
+            assert!(*seconds <= DOWN_SECONDS_MAX, "{name} was up and stays down");
+        }
+    }
+
+    /// Whether a file has this image together with a proven image of the service's dependency.
+    fn may_run(&self, image: &str) -> bool {
+        let name = service_of(image);
+        let mut files = self.files.iter().filter(|file| file.get(name).is_some_and(|other| other == image));
+        files.any(|file| dependency_of(name).is_none_or(|other| self.proven.contains(&file[other])))
+    }
+
+    pub(super) fn note_fault(&mut self) {
+        self.down_seconds.values_mut().for_each(|seconds| *seconds = 0);
+    }
+
+    /// Checks that the file's services run, and nothing else.
+    pub(super) fn expect_running(&mut self, world: &World, file: &File) {
+        let running = containers(world).filter(|it| it.running && service_of(&it.image) != "report").map(|it| it.image);
+        let expected = file.iter().filter(|(name, _)| !is_job(name)).map(|(_, image)| image.clone());
+        assert_eq!(BTreeSet::from_iter(running), BTreeSet::from_iter(expected));
+        assert!(self.proven.contains(&file["migrate"]), "the migration has not run");
+        self.broken.clear();
+    }
+}

@@ -1,0 +1,156 @@
+//! Which spec of a service may run. A spec is *admitted* once its `--after` conditions have been met.
+//!
+//! **Invariant:** while a service's spec is withheld, its previous spec is an admitted one. Whatever keeps images,
+//! secrets and logins for a rollback therefore keeps them for replacement tasks too.
+//!
+//! A task that was allowed to start proves that its spec is admitted. A record keeps that fact for services without
+//! tasks, once every manager supports records.
+
+use std::borrow::Cow;
+
+use super::{RECORDS_SINCE, View, schema_level};
+use crate::api::{Admission, StoreAction};
+use crate::model::{Service, Task, UpdateState, UpdateStatus, requires_replacement};
+
+/// How the reason begins for which a task or an update waits for a dependency.
+pub(crate) const WAITS_FOR_SERVICE: &str = "waits for service";
+
+/// Whether a service's current spec may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AdmissionState {
+    Admitted,
+    /// Only the previous spec may run.
+    Withheld,
+    /// No spec may run yet: the service is new, or this is a new run of a one-time job.
+    Never,
+}
+
+impl Service {
+    /// Whether it is a job without a schedule.
+    pub(crate) fn is_one_time_job(&self) -> bool {
+        self.spec.mode.is_job() && self.spec.schedule.is_none()
+    }
+
+    /// Whether its spec is the result of a rollback, according to its update status.
+    pub(crate) fn has_rollback_status(&self) -> bool {
+        use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
+        matches!(self.update_state(), RollbackStarted | RollbackPaused | RollbackCompleted)
+    }
+
+    /// Whether its update status names a dependency that it waits for.
+    pub(crate) fn has_waiting_status(&self) -> bool {
+        self.phase().is_active() && self.update_status.as_ref().is_some_and(|it| it.message.contains(WAITS_FOR_SERVICE))
+    }
+}
+
+impl View {
+    /// Whether the service's current spec may run.
+    pub(crate) fn admission(&self, service: &Service) -> AdmissionState {
+        if self.current_admission(service).is_some() {
+            return AdmissionState::Admitted;
+        }
+        if service.is_one_time_job() {
+            let has_begun = self.admitted_tasks(service).any(|task| task.job_iteration == service.job_iteration());
+            return if has_begun { AdmissionState::Admitted } else { AdmissionState::Never };
+        }
+        if !self.was_ever_admitted(service) {
+            return AdmissionState::Never;
+        }
+        let is_withheld = !service.spec.after.is_empty()
+            && !service.has_rollback_status()
+            && service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec))
+            && !self.has_started_current_spec(service);
+        if is_withheld { AdmissionState::Withheld } else { AdmissionState::Admitted }
+    }
+
+    /// The service from which to create tasks. If its spec is withheld, this is a stand-in with the admitted spec and
+    /// a paused update, which must never be stored.
+    pub(crate) fn admitted_service<'a>(&self, service: &'a Service) -> Cow<'a, Service> {
+        if self.admission(service) != AdmissionState::Withheld {
+            return Cow::Borrowed(service);
+        }
+        let mut admitted = service.clone();
+        let previous = admitted.previous_spec.take().unwrap_or_default();
+        let spec = &mut admitted.spec;
+        (spec.task, spec.endpoint, spec.routes) = (previous.task, previous.endpoint, previous.routes);
+        (spec.annotations, spec.after) = (previous.annotations, previous.after);
+        admitted.spec_version = service.previous_spec_version;
+        admitted.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
+        // After two waiting updates under a leader of 0.2.0, only the tasks have the admitted spec.
+        if self.record::<Admission>(&service.id).is_none()
+            && self.admitted_tasks(service).all(|task| self.is_task_outdated(&admitted, task))
+            && let Some(task) = self.admitted_tasks(service).max_by_key(|task| task.spec_version)
+            && !admitted.spec.after.is_empty()
+        {
+            (admitted.spec.task, admitted.spec_version) = (task.spec.clone(), task.spec_version);
+        }
+        Cow::Owned(admitted)
+    }
+
+    /// The service's record, if it concerns the current spec or, for a one-time job, the current run.
+    pub(crate) fn current_admission(&self, service: &Service) -> Option<&Admission> {
+        self.record::<Admission>(&service.id).filter(|record| match service.is_one_time_job() {
+            true => record.job_iteration == service.job_iteration(),
+            false => (service.update_start_spec_version()..=service.spec_version).contains(&record.spec_version),
+        })
+    }
+
+    /// The service's tasks, including ended ones, that no dependency holds. Traces of missed runs are not among them.
+    pub(crate) fn admitted_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+        let is_job = service.spec.mode.is_job();
+        let tasks = self.tasks_of_service(&service.id).map(AsRef::as_ref);
+        tasks.filter(move |task: &&Task| task.waits_for.is_empty() && (!is_job || task.job_iteration.is_some()))
+    }
+
+    fn was_ever_admitted(&self, service: &Service) -> bool {
+        self.record::<Admission>(&service.id).is_some() || self.admitted_tasks(service).next().is_some()
+    }
+
+    fn has_started_current_spec(&self, service: &Service) -> bool {
+        let is_current = |task: &Task| !self.is_task_outdated(service, task);
+        // A leader of 0.2.0 started replacements with the new spec although the update was waiting.
+        let is_held = |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
+        let is_waiting = service.has_waiting_status()
+            || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| is_held(task));
+        let is_recent =
+            |task: &Task| task.is_desired_to_run() || task.spec_version >= service.update_start_spec_version();
+        !is_waiting && self.admitted_tasks(service).any(|task| is_recent(task) && is_current(task))
+    }
+
+    /// The action that admits the service's spec, and the current run of a one-time job. `None` without records.
+    pub(crate) fn admit_spec(&self, service: &Service) -> Option<StoreAction> {
+        let current = self.current_admission(service).filter(|_| service.is_one_time_job());
+        self.put_admission(service, current.copied().unwrap_or_default())
+    }
+
+    /// The same for a spec that a rollback has restored.
+    pub(crate) fn admit_rollback(&self, service: &Service) -> Option<StoreAction> {
+        self.put_admission(service, Admission { is_rollback: true, ..Admission::default() })
+    }
+
+    /// Records `service rollback` of a job, which has no update status that would show it.
+    pub(crate) fn record_job_rollback(&self, service: &Service) -> Option<StoreAction> {
+        (service.spec.mode.is_job() && self.was_ever_admitted(service)).then(|| self.admit_rollback(service))?
+    }
+
+    /// As [`Self::admit_rollback`], but a one-time job does not run. It gets an iteration without tasks, which stops
+    /// the previous one and counts as completed. The caller commits the service together with the action.
+    pub(crate) fn skip_job_run(&self, service: &mut Service, now_ns: i64) -> Option<StoreAction> {
+        if !service.is_one_time_job() {
+            return self.admit_rollback(service);
+        }
+        service.start_job(now_ns);
+        service.job_status.get_or_insert_default().completions = 0;
+        self.put_admission(service, Admission { is_rollback: true, is_run_skipped: true, ..Admission::default() })
+    }
+
+    /// Whether the job's current iteration is one of [`Self::skip_job_run`].
+    pub(crate) fn is_job_run_skipped(&self, service: &Service) -> bool {
+        self.current_admission(service).is_some_and(|record| record.is_run_skipped)
+    }
+
+    fn put_admission(&self, service: &Service, flags: Admission) -> Option<StoreAction> {
+        let record = Admission { spec_version: service.spec_version, job_iteration: service.job_iteration(), ..flags };
+        (schema_level(self) >= RECORDS_SINCE).then(|| self.put_record(&service.id, record))
+    }
+}
