@@ -49,6 +49,8 @@ pub(crate) enum Command {
     Rm(Remove),
     /// Revert changes to a service's configuration
     Rollback(Rollback),
+    /// Run a one-off task with a service's image, secrets and networks
+    Run(super::service_run::Run),
     /// Scale one or multiple replicated services
     Scale(Scale),
     /// Display a live stream of task resource usage per service
@@ -196,6 +198,9 @@ pub(crate) struct Common {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long)]
     pub detach: bool,
+    /// Limits on the wait.
+    #[command(flatten)]
+    pub limits: WaitLimits,
     /// Load balancing method ("round-robin", "least-connections" on nodes with IPVS, or "source")
     #[arg(long, value_name = "string")]
     pub endpoint_balance: Option<String>,
@@ -559,6 +564,23 @@ pub(crate) struct PortForward {
     pub ports: Vec<port::Forward>,
 }
 
+/// The flags that limit a wait for services.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct WaitLimits {
+    /// Wait, and exit with 1 if a service makes no progress for this long; 0 for no limit (ns|us|ms|s|m|h)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub progress_timeout: Option<i64>,
+    /// Wait at most this long, and then exit with 1 (ns|us|ms|s|m|h)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub timeout: Option<i64>,
+}
+
+impl WaitLimits {
+    pub(crate) fn is_set(&self) -> bool {
+        self.timeout.is_some() || self.progress_timeout.is_some()
+    }
+}
+
 /// `service scale`
 #[derive(Debug, Args)]
 #[command(override_usage = "SERVICE=REPLICAS [SERVICE=REPLICAS...]")]
@@ -566,6 +588,9 @@ pub(crate) struct Scale {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long)]
     pub detach: bool,
+    /// Limits on the wait.
+    #[command(flatten)]
+    pub limits: WaitLimits,
     /// The services and their desired replica counts
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
     pub services: Vec<String>,
@@ -578,6 +603,9 @@ pub(crate) struct Rollback {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long)]
     pub detach: bool,
+    /// Limits on the wait.
+    #[command(flatten)]
+    pub limits: WaitLimits,
     /// Suppress progress output
     #[arg(short, long)]
     pub quiet: bool,
@@ -596,6 +624,9 @@ pub(crate) struct Rebalance {
     /// Maximum number of tasks moved simultaneously; each starts on its new node before it stops on the old one
     #[arg(long, value_name = "uint", default_value_t = 1)]
     pub parallelism: u64,
+    /// Wait at most this long, and then exit with 1 (ns|us|ms|s|m|h)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub timeout: Option<i64>,
     /// The service
     #[arg(value_name = "SERVICE")]
     pub service: String,

@@ -66,7 +66,7 @@ fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
 
 fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     let filters = filter::to_filters(&args.list.filter);
-    let listed = context::block_on(async { Ok(node.engine().swarm().await?.list_routes(&filters).await?) })?;
+    let listed = context::block_on(async { Ok(node.engine().swarm().await?.list_and_probe_routes(&filters).await?) })?;
     let format = output::non_empty_format(args.list.format.as_deref());
     // A truncated name is of no use to a script.
     let truncates = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));

@@ -10,7 +10,7 @@ use skep_common::PortProtocol;
 
 use super::antispoof::build_deduplicated_set;
 use crate::kernel::nft::{E, Key, Map, Rule};
-use crate::model::results::Endpoint;
+use crate::model::results::{Endpoint, Sandbox};
 use crate::model::ruleset::{self, concat_rule};
 use crate::model::{Family, names};
 use crate::state::{SandboxRecord, State};
@@ -30,7 +30,7 @@ pub(super) struct RoutePortRules {
 
 /// Plans the rules for a task's endpoint on the ingress network.
 pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &Endpoint) -> RoutePortRules {
-    let target = host_name_address(record, ingress);
+    let target = record.sandbox.route_target(ingress);
     let not_routed = || {
         let ttl = E::Payload { base: ruleset::NETWORK_HEADER, offset: TTL_OFFSET, length: 1, word: 0 };
         let is_highest = vec![ttl, E::Compare { equal: true, value: vec![u8::MAX] }];
@@ -55,9 +55,12 @@ pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress: &
     rules
 }
 
-/// The first address of the task's host name in its /etc/hosts: some servers listen only there.
-fn host_name_address(record: &SandboxRecord, ingress: &Endpoint) -> Ipv4Addr {
-    let others = || record.sandbox.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
-    let own_network = others().find(|it| it.network_name != names::GATEWAY_BRIDGE);
-    own_network.or_else(|| others().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
+impl Sandbox {
+    /// The address at which the proxies' connections arrive. It is the first address of the task's host name in its
+    /// /etc/hosts: some servers listen only there.
+    pub fn route_target(&self, ingress: &Endpoint) -> Ipv4Addr {
+        let others = || self.endpoints.iter().filter(|it| it.network != ingress.network && it.ipv4().is_some());
+        let own_network = others().find(|it| it.network_name != names::GATEWAY_BRIDGE);
+        own_network.or_else(|| others().find(|it| it.default_route)).unwrap_or(ingress).address.addr()
+    }
 }

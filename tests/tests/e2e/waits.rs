@@ -11,7 +11,7 @@ fn skep(node: &Node, line: &str) -> Finished {
 }
 
 fn create(node: &Node, flags: &str, script: &str) -> Finished {
-    let line = format!("service create --init --restart-delay 100ms --update-monitor 3s {flags} busybox sh -c");
+    let line = format!("service create --init --restart-delay 100ms {flags} busybox sh -c");
     node.skep(&line.split(' ').chain([script]).collect::<Vec<_>>())
 }
 
@@ -53,7 +53,7 @@ fn a_route_that_every_task_refuses_fails_the_wait() {
     skep(node, "swarm update --proxy on").ok();
     // It starts slowly, and the routed server listens only on the address of its host name.
     let servers = "sleep 6; httpd -p 127.0.0.1:81; exec httpd -f -p $(hostname -i | cut -d' ' -f1):80";
-    let created = create(node, "--name web --route a.localhost:80", servers);
+    let created = create(node, "--name web --update-monitor 1s --route a.localhost:80", servers);
     assert!(!created.stderr.contains("cannot check"), "{}", created.stderr);
     assert!(created.ok().ends_with("converged"));
     for (port, remedy) in [(82, "check the port"), (81, "only on the loopback address")] {
@@ -62,6 +62,8 @@ fn a_route_that_every_task_refuses_fails_the_wait() {
         refused
             .fails_saying(1, &[&format!("service web: route b.localhost: connection refused on port {port}"), remedy]);
     }
+    let listed = skep(node, "route ls -f error=true").ok();
+    assert!(listed.contains("connection refused on port 81") && !listed.contains("a.localhost"), "{listed}");
     let file = "services: {web: {image: nginx, x-skep: {routes: ['c.localhost:8080']}, deploy: {update_config: {monitor: 1s}}}}";
     deploy(&lab, "--progress-timeout 2s s", file)
         .fails_saying(1, &["service s_web", "connection refused on port 8080"]);

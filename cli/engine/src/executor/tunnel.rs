@@ -10,9 +10,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use skep_cluster::executor::{Attended, Duplex, OpenedTunnel, TunnelOpenError};
-use skep_cluster::model::{Task, TunnelEnd, TunnelProgram};
-use skep_runtime::{Attach, Error, ExecOptions, Owner, Peer, Placement, Session};
+use skep_cluster::model::{LOOPBACK_ONLY, Task, TunnelEnd, TunnelProgram};
+use skep_runtime::{Attach, ContainerDetails, Error, ExecOptions, Owner, Peer, Placement, Session};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
@@ -44,7 +45,7 @@ pub(super) async fn open_container_tunnel(
                     .map(TunnelTarget::session)
                     .map_err(|error| from_runtime_error(&error))
             }
-            TunnelEnd::Port(port) => connect_to_container_port(&machine, &id, port).map(TunnelTarget::Port),
+            TunnelEnd::Port(port) => connect_to_container_port(&machine, &id, port),
             TunnelEnd::CopyOut { path, follow_link } => {
                 spawn_copy_thread(move |mut socket| machine.runtime.copy_out(&id, &path, follow_link, &mut socket))
             }
@@ -62,7 +63,8 @@ pub(super) async fn open_container_tunnel(
 /// The opened tunnel target, before it is registered with the async runtime.
 enum TunnelTarget {
     Session(Box<Session>),
-    Port(TcpStream),
+    /// The connection, and warnings about the server.
+    Port(TcpStream, Vec<String>),
     Copy(StdUnixStream, CopyResult),
     /// A detached exec, which has no stream.
     Nothing,
@@ -93,7 +95,9 @@ impl TunnelTarget {
                     ..tunnel_without_process(stream)
                 }
             }
-            Self::Port(socket) => tunnel_without_process(Box::new(tokio::net::TcpStream::from_std(socket)?)),
+            Self::Port(socket, warnings) => {
+                OpenedTunnel { warnings, ..tunnel_without_process(Box::new(tokio::net::TcpStream::from_std(socket)?)) }
+            }
             Self::Copy(socket, copying) => tunnel_without_process(Box::new(CopyStream {
                 socket: tokio::net::UnixStream::from_std(socket)?,
                 copying: Some(copying),
@@ -195,9 +199,15 @@ fn exec_in_container(
     .map_err(|error| from_runtime_error(&error))
 }
 
-/// Connects to a port inside the container: its programs may listen on its loopback only.
-fn connect_to_container_port(machine: &ExecutorState, id: &str, port: u16) -> Result<TcpStream, TunnelOpenError> {
-    let (_, state) = machine.runtime.record(id).map_err(|error| from_runtime_error(&error))?;
+/// Connects to a port inside the container: at the address that HTTP proxies use, and then on the loopback interface. The
+/// leader's route probe reads the warning and the error.
+fn connect_to_container_port(machine: &ExecutorState, id: &str, port: u16) -> Result<TunnelTarget, TunnelOpenError> {
+    let ContainerDetails { state, sandbox, .. } =
+        machine.runtime.details(id).map_err(|error| from_runtime_error(&error))?;
+    let route_target = sandbox.and_then(|sandbox| {
+        let is_ingress = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
+        Some(sandbox.route_target(sandbox.endpoints.iter().find(|endpoint| is_ingress(endpoint.network.as_str()))?))
+    });
     let init = state
         .init
         .filter(|_| state.status.is_active())
@@ -205,14 +215,30 @@ fn connect_to_container_port(machine: &ExecutorState, id: &str, port: u16) -> Re
     let namespace = format!("/proc/{}/ns/net", init.pid);
     let to = |address: IpAddr| TcpStream::connect_timeout(&SocketAddr::from((address, port)), CONNECT_TIMEOUT);
     let connecting = || {
-        let stream =
-            to(Ipv4Addr::LOCALHOST.into()).or_else(|error| to(Ipv6Addr::LOCALHOST.into()).map_err(|_| error))?;
+        let routed = route_target.map(|address| connect_from_loopback(address, port));
+        let is_refused = matches!(&routed, Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
+        let stream = match routed {
+            Some(Ok(stream)) => stream,
+            routed => to(Ipv4Addr::LOCALHOST.into()).or_else(|error| {
+                to(Ipv6Addr::LOCALHOST.into()).map_err(|_| routed.and_then(Result::err).unwrap_or(error))
+            })?,
+        };
         stream.set_nonblocking(true)?;
-        stream.set_nodelay(true).map(|()| stream)
+        let warnings = Vec::from_iter(is_refused.then(|| LOOPBACK_ONLY.to_owned()));
+        stream.set_nodelay(true).map(|()| TunnelTarget::Port(stream, warnings))
     };
     let connected = skep_net::in_namespace(Path::new(&namespace), connecting);
     let connected = connected.map_err(|error| tunnel_open_error(&chain_of(&error), 1))?;
     connected.map_err(|error| tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), 1))
+}
+
+/// Connects to a local address as 127.0.0.1, the client that a server expects from a forwarded port.
+fn connect_from_loopback(address: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
+    let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(CONNECT_TIMEOUT))?;
+    rustix::net::bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
+    rustix::net::connect(&socket, &SocketAddr::from((address, port)))?;
+    Ok(socket.into())
 }
 
 fn from_runtime_error(error: &Error) -> TunnelOpenError {

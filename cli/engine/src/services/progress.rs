@@ -2,8 +2,9 @@
 //!
 //! Tasks are judged by the managers' own logic ([`skep_cluster::model`]). No I/O except in the methods of [`Swarm`].
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod checks;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -11,10 +12,9 @@ use futures::stream::{self, BoxStream};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
-use skep_cluster::model::{
-    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, NodeId, Service, Task, TaskId, TaskSlot, TaskState, UpdateState,
-    is_dirty,
-};
+pub use skep_cluster::api::{ServiceCheck, ServiceOutcome};
+use skep_cluster::model::{Mode, Node, NodeId, Service, ServiceTasks, Task, TaskId, TaskSlot, TaskState, UpdateState};
+pub use skep_cluster::model::{PROGRESS_TIMEOUT_DEFAULT_NS, StallTimer};
 use tokio::time::{Instant, Interval, interval};
 
 use crate::ErrorKind;
@@ -213,6 +213,10 @@ impl ServiceSnapshot {
         self.nodes.extend(message.nodes.into_iter().map(Node::from).map(|node| (node.id.clone(), node)));
     }
 
+    fn tasks_of<'a>(&'a self, service: &'a Service) -> ServiceTasks<'a> {
+        ServiceTasks::new(service, self.tasks.values().map(|task| (task, self.nodes.get(&task.node_id))))
+    }
+
     /// Whether there is nothing left to wait for.
     fn has_converged(&self, now: Timestamp) -> bool {
         let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
@@ -230,14 +234,14 @@ impl ServiceSnapshot {
             TaskState::Running => task.is_desired_to_run() && has_lasted(task),
             state => state == TaskState::Complete && may_end,
         };
-        let newest = newest_task_per_slot(service, self);
+        let newest = self.tasks_of(service).newest_per_slot();
         let are_all_there = match service.spec.mode {
             Mode::Replicated(replicas) => u64::try_from(newest.len()) == Ok(service.effective_replicas(replicas)),
             _ => !newest.is_empty(),
         };
         let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
         has_ended
-            || is_at_rest && are_all_there && newest.values().all(is_well) && !are_all_tasks_outdated(service, self)
+            || is_at_rest && are_all_there && newest.values().all(is_well) && !self.tasks_of(service).are_all_outdated()
     }
 }
 
@@ -325,7 +329,8 @@ impl Convergence {
         }
         self.report_update_status(service, events)?;
         if let Some(status) = service.update_status.as_ref().filter(|status| status.state == UpdateState::Canary) {
-            let growth = canary_scale_progress(service, seen);
+            let growth = seen.tasks_of(service).canary_scale_progress();
+            let growth = growth.map(|(running, expected)| Event::Overall { running, expected, rolling_back: false });
             let is_there = growth.is_none();
             if !is_there {
                 events.extend(pending_task_reason(seen).map(Event::Updating));
@@ -337,7 +342,9 @@ impl Convergence {
         if let Some(since) = self.converged_at
             && now.duration_since(since) >= monitor
         {
-            check_final_state(service, seen)?;
+            if let Some((cause, _)) = seen.tasks_of(service).final_failure() {
+                return Err(Error::conflict(cause));
+            }
             events.push_back(Event::Converged(service.id.to_string()));
             events.extend(self.last_word.take().map(Event::RolledBack));
             return Ok(true);
@@ -390,7 +397,8 @@ impl Convergence {
 
     /// Emits task events; returns true when all desired tasks are running.
     fn push_task_events(&self, service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
-        let newest = newest_task_per_slot(service, seen);
+        let all = seen.tasks_of(service);
+        let newest = all.newest_per_slot();
         let replicas = match service.spec.mode {
             Mode::Replicated(replicas) => Some(service.effective_replicas(replicas)),
             _ => None,
@@ -402,27 +410,14 @@ impl Convergence {
         let on_nodes = replicas.is_none();
         if on_nodes && newest.is_empty() {
             events.push_back(Event::NoTasks);
-            return are_all_tasks_outdated(service, seen) && !service.phase().is_active();
+            return all.are_all_outdated() && !service.phase().is_active();
         }
         let tasks = newest.iter().map(|(place, task)| task_progress(place, task, &seen.nodes)).collect();
         events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
         events.push_back(Event::Overall { running, expected, rolling_back: self.rolling_back });
-        let ended = newest.values().filter(|task| is_finished_without_restart(service, task)).count();
+        let ended = newest.values().filter(|task| all.is_finished_without_restart(task)).count();
         running + ended == expected && !service.phase().is_active()
     }
-}
-
-/// The progress of a service that scales up while its canary waits. Old tasks that keep failing are not waited for: the
-/// canary may fix them.
-fn canary_scale_progress(service: &Service, seen: &ServiceSnapshot) -> Option<Event> {
-    let Mode::Replicated(replicas) = service.spec.mode else { return None };
-    let expected = usize::try_from(service.effective_replicas(replicas)).unwrap_or(usize::MAX);
-    let is_there = |task: &&Task| {
-        let is_coming = task.state() < TaskState::Running && task.made_at_version >= service.spec_version;
-        task.desired_state != TaskState::Remove && !is_coming
-    };
-    let running = seen.tasks.values().filter(is_there).map(Task::task_slot).collect::<BTreeSet<_>>().len();
-    (running < expected).then_some(Event::Overall { running, expected, rolling_back: false })
 }
 
 /// Why a task that should run is not running, if any task reports a reason.
@@ -431,67 +426,19 @@ fn pending_task_reason(seen: &ServiceSnapshot) -> Option<String> {
     coming.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
 }
 
-/// Whether an update had to skip every task.
-fn are_all_tasks_outdated(service: &Service, seen: &ServiceSnapshot) -> bool {
-    let newest = newest_task_per_slot(service, seen);
-    if !newest.is_empty() {
-        return newest.values().all(|task| is_dirty(service, task, seen.nodes.get(&task.node_id)));
-    }
-    // Those of a global service do not count for their places.
-    let wanted = || seen.tasks.values().filter(|task| task.slot == 0 && task.is_desired_to_run());
-    let stays =
-        |task: &Task| seen.nodes.get(&task.node_id).is_some_and(|it| service.update_skips_slot(&task.task_slot(), it));
-    wanted().next().is_some() && wanted().all(stays)
-}
-
-/// Whether the task ended by itself or with its node, and its restart policy will not replace it.
-fn is_finished_without_restart(service: &Service, task: &Task) -> bool {
-    let is_limited = task.spec.restart.is_some_and(|it| it.condition != RestartCondition::Any || it.max_attempts > 0);
-    let runs_once = task.slot > 0 && task.spec.restart.is_some_and(|it| it.condition == RestartCondition::None);
-    let has_ended = runs_once || matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
-    // Until it has taken over what is new, it may get another try.
-    has_ended && !task.is_desired_to_run() && is_limited && task.spec == service.spec.task
-}
-
-/// Returns an error if a service that will not change any more ended in a bad state.
-fn check_final_state(service: &Service, seen: &ServiceSnapshot) -> Result<()> {
-    if are_all_tasks_outdated(service, seen) {
-        return Err(Error::conflict("no task is updated until its node takes tasks again: see `skep node ls`"));
-    }
-    for task in newest_task_per_slot(service, seen).into_values() {
-        let (id, reason) =
-            (&task.id, if task.status.err.is_empty() { "it had to leave its node" } else { &task.status.err });
-        if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
-            return Err(Error::conflict(format!(
-                "task {id} still runs with its old settings: {reason}; change that, or roll it back"
-            )));
-        }
-        if task.state() != TaskState::Complete && is_finished_without_restart(service, task) {
-            return Err(Error::conflict(format!(
-                "task {id} has failed, and its restart policy does not restart it: {reason}"
-            )));
-        }
-    }
-    Ok(())
-}
-
 /// Reports a job's current iteration; returns true when it is done.
 fn report_job_progress(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
-    let mut places: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
-    for task in seen.tasks.values().filter(|task| task.job_iteration == service.job_iteration()) {
-        let rank = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
-        if places.get(&task.task_slot()).is_none_or(|other| rank(other) < rank(task)) {
-            places.insert(task.task_slot(), task);
-        }
-    }
+    let places = seen.tasks_of(service).job_tasks();
     let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-    // A global job does without a node that it has lost.
-    let is_due = |task: &Task| task.slot > 0 || seen.nodes.get(&task.node_id).is_some_and(Node::may_take_tasks);
-    places.retain(|_, task| is_due(task) || task.is_desired_to_run() || task.has_completed() || has_failed(task));
     let completed = places.values().filter(|task| task.has_completed()).count();
     let active = places.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
     let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
+    // A stack's rollback restores a job's spec without running it.
+    let is_skipped = places.is_empty()
+        && service.job_iteration().is_some()
+        && service.job_status.is_some_and(|it| it.completions == 0);
     let (expected, active_max) = match service.spec.mode {
+        Mode::ReplicatedJob(_) if is_skipped => (0, Some(0)),
         Mode::ReplicatedJob(job) => (count(job.total_completions), Some(count(job.max_concurrent))),
         _ => (places.len(), None),
     };
@@ -546,39 +493,8 @@ fn task_progress(place: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) 
     }
 }
 
-/// The current task of each slot: among up-to-date tasks, the one with the lowest desired state, then the newest.
-fn newest_task_per_slot<'a>(service: &Service, seen: &'a ServiceSnapshot) -> BTreeMap<TaskSlot, &'a Task> {
-    let mut newest: BTreeMap<TaskSlot, &Task> = BTreeMap::new();
-    for task in seen.tasks.values() {
-        let node = seen.nodes.get(&task.node_id);
-        // On a node that is drained, it runs until another does.
-        let is_leaving = task.slot > 0 && task.is_desired_to_run() && task.state() == TaskState::Running;
-        // On a node that is paused, a global service gets none in place of one that has ended.
-        let is_final = |node: &Node| task.slot == 0 && !task.is_desired_to_run() && !node.may_take_tasks();
-        let is_there = |node: &Node| node.may_keep_tasks() && !is_final(node) || is_leaving && !node.is_down();
-        let keeps_slot = || task.slot > 0 && is_finished_without_restart(service, task);
-        let gone = !task.node_id.is_empty() && !node.is_some_and(is_there) && !keeps_slot();
-        let stays_old = is_leaving && node.is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
-        if gone || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !stays_old {
-            continue;
-        }
-        let older = newest.get(&task.task_slot()).is_some_and(|other| {
-            (Reverse(other.desired_state as i32), other.creation_order_key())
-                > (Reverse(task.desired_state as i32), task.creation_order_key())
-        });
-        if !older {
-            newest.insert(task.task_slot(), task);
-        }
-    }
-    // A node that meets a global service's constraints no more has only its history.
-    newest.retain(|_, task| task.slot > 0 || task.is_desired_to_run() || is_finished_without_restart(service, task));
-    newest
-}
-
 fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
-    let config = if rolling_back { service.spec.rollback } else { service.spec.update };
-    let asked = config.and_then(|config| config.monitor_ns);
-    Duration::from_nanos(asked.filter(|asked| *asked > 0).unwrap_or(MONITOR_DEFAULT_NS).unsigned_abs())
+    Duration::from_nanos(service.monitor_period_ns(rolling_back).unsigned_abs())
 }
 
 /// Whole seconds, rounded up, at least one.

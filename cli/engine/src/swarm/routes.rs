@@ -2,15 +2,22 @@
 
 mod keys;
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use jiff::Timestamp;
 use serde::Serialize;
-use skep_cluster::api::RouteStatus;
+use skep_cluster::api::{ReleaseFailureKind, RouteStatus};
 
 pub use self::keys::{KeyOutcome, RenewKeys};
+use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 use crate::filters::Filters;
 use crate::time::timestamp;
+
+/// How long a listing waits for the probes of its ports.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of [`Swarm::list_routes`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -73,12 +80,24 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter, [`crate::ErrorKind::NotAManager`].
     pub async fn list_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
+        self.filter_routes(filters, false).await
+    }
+
+    /// As [`Swarm::list_routes`], but also connects to the tasks of converged services. A port that all of them refuse is
+    /// the error of its routes.
+    ///
+    /// # Errors
+    /// As [`Swarm::list_routes`].
+    pub async fn list_and_probe_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
+        self.filter_routes(filters, true).await
+    }
+
+    async fn filter_routes(&self, filters: &Filters, probes: bool) -> Result<ListedRoutes> {
         filters.reject_unknown_keys(&["error", "host", "name", "service", "tls"])?;
         filters.validate_values("tls", &["acme", "internal", "secret", "off"])?;
         let has_error = filters.flag("error")?;
         let matches = |route: &ListedRoute| {
-            has_error.is_none_or(|has_error| has_error != route.error.is_empty())
-                && filters.any_value_matches("host", |host| route.host.eq_ignore_ascii_case(host))
+            filters.any_value_matches("host", |host| route.host.eq_ignore_ascii_case(host))
                 && filters.any_value_matches("name", |name| route.name.starts_with(name))
                 && filters
                     .any_value_matches("service", |service| route.service == service || route.service_id == service)
@@ -86,7 +105,33 @@ impl Swarm {
         };
         let listed = self.client().list_routes().await?;
         let routes = listed.routes.into_iter().map(ListedRoute::from).filter(matches).collect();
-        Ok(ListedRoutes { routes, warnings: listed.warnings })
+        let mut listed = ListedRoutes { routes, warnings: listed.warnings };
+        if probes && let Err(reason) = self.mark_refused_routes(&mut listed.routes).await {
+            listed.warnings.push(format!("cannot check the ports of the routes: {reason}"));
+        }
+        listed.routes.retain(|route| has_error.is_none_or(|has_error| has_error != route.error.is_empty()));
+        Ok(listed)
+    }
+
+    async fn mark_refused_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
+        let served = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
+        let ids = Vec::from_iter(served.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
+        let checks = match tokio::time::timeout(PROBE_TIMEOUT, self.check_services(&ids, Some(Duration::MAX))).await {
+            Ok(Err(error)) if error.kind() == ErrorKind::NotSupported => return Ok(()),
+            Ok(checks) => checks.map_err(|error| error.to_string())?,
+            Err(_) => return Err("their tasks did not answer in time".into()),
+        };
+        let details = checks.into_iter().filter_map(|check| check.detail);
+        for detail in details.filter(|detail| detail.kind() == ReleaseFailureKind::RouteRefused) {
+            for route in
+                routes.iter_mut().filter(|route| route.service_id == detail.service_id && route.error.is_empty())
+            {
+                let port = format!(" port {} ", route.port.unwrap_or(0));
+                let mut causes = detail.cause.split("; ").filter_map(|cause| Some(cause.split_once(": ")?.1));
+                route.error.extend(causes.find(|cause| cause.contains(&port)));
+            }
+        }
+        Ok(())
     }
 
     /// The root certificate of the internal CA, in PEM.

@@ -1,75 +1,153 @@
 //! Waits for a service to converge, and shows its progress as Docker does.
 
+mod watchdog;
+
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::StreamExt;
-use skep_engine::services::progress::{Event, JobProgress, Tasks};
+use skep_common::duration::{nanoseconds, positive_duration};
+use skep_engine::services::progress::{Event, JobProgress, PROGRESS_TIMEOUT_DEFAULT_NS, Tasks};
 use skep_engine::swarm::Swarm;
 
+use self::watchdog::Watchdog;
+pub(crate) use self::watchdog::{describe_failure, log_excerpt};
+use crate::args::service::WaitLimits;
 use crate::format::{human, output, printable};
 
+pub(crate) const PROGRESS_TIMEOUT_DEFAULT: Duration = Duration::from_nanos(PROGRESS_TIMEOUT_DEFAULT_NS.unsigned_abs());
 /// With more tasks than this, no per-task progress bars are shown.
 const BARS_MAX: usize = 20;
 const STATE_WIDTH: usize = 9;
 
-/// Waits for each service in turn, until the user interrupts.
-pub(crate) async fn wait_for_services(swarm: &Swarm, services: &[String], quiet: bool) -> Result<()> {
-    for service in services {
-        if !wait_for_convergence(swarm, service, quiet).await? {
-            break;
-        }
-    }
-    Ok(())
+/// How a command waits.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WaitOptions {
+    pub quiet: bool,
+    /// An update that is rolled back is an error.
+    pub strict: bool,
+    pub timeout: Option<Duration>,
+    /// The limit on time without progress.
+    pub progress_timeout: Option<Duration>,
 }
 
-/// As [`wait_for_services`], for `--fail-on-rollback`: fails if the update of one of `updated` was rolled back, or if the user interrupts.
-pub(crate) async fn wait_and_fail_on_rollback(
+impl WaitOptions {
+    /// A strict wait has a default limit on time without progress.
+    pub(crate) fn new(quiet: bool, strict: bool, limits: &WaitLimits) -> Self {
+        let default = strict.then_some(PROGRESS_TIMEOUT_DEFAULT);
+        let progress_timeout = limits.progress_timeout.map_or(default, positive_duration);
+        Self { quiet, strict, timeout: limits.timeout.and_then(positive_duration), progress_timeout }
+    }
+
+    /// 0 means no limit.
+    pub(crate) fn timeout_ns(&self) -> i64 {
+        self.timeout.map_or(0, nanoseconds)
+    }
+
+    /// 0 means no limit.
+    pub(crate) fn progress_timeout_ns(&self) -> i64 {
+        self.progress_timeout.map_or(0, nanoseconds)
+    }
+
+    /// Whether the caller relies on the exit code, so that an interrupted wait is an error.
+    pub(crate) fn requires_outcome(&self) -> bool {
+        self.strict || self.timeout.is_some() || self.progress_timeout.is_some()
+    }
+}
+
+/// Completes when the time is up; never without a limit.
+pub(crate) async fn expiry(limit: Option<Duration>) {
+    match limit {
+        Some(limit) => tokio::time::sleep(limit).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits for the services with these IDs, unless the command is detached. A limit overrides `detach`.
+pub(crate) async fn wait_unless_detached(
     swarm: &Swarm,
-    services: &[String],
-    updated: &[String],
-    quiet: bool,
+    ids: &[String],
+    detach: bool,
+    options: WaitOptions,
 ) -> Result<()> {
-    for service in services {
-        if !wait_for_convergence(swarm, service, quiet).await? {
-            anyhow::bail!("interrupted before the update was complete");
-        }
+    if detach && !options.requires_outcome() {
+        return Ok(());
     }
-    let mut failures = Vec::new();
-    for id in updated {
-        let service = swarm.service(id).await?;
-        let status = service.update_status.clone().unwrap_or_default();
-        if status.state.is_some_and(|state| state.starts_with("rollback")) {
-            failures.push(format!("service {}: {}", service.name(), status.message.unwrap_or_default()));
-        }
-    }
-    anyhow::ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
+    wait_with_options(swarm, ids, ids, options).await
 }
 
-/// Waits until every task runs and has done so for the update's monitor time, or until a job is done. False if the user has
-/// interrupted it.
-pub(crate) async fn wait_for_convergence(swarm: &Swarm, service: &str, quiet: bool) -> Result<bool> {
-    let mut events = swarm.follow_service(service).await?;
-    let mut board = ConvergenceView::new(StatusLines::new(quiet));
+/// Waits for each service in turn, until its tasks have run for the monitor period or its job is complete. A strict wait
+/// fails if one of `updated` was rolled back.
+pub(crate) async fn wait_with_options(
+    swarm: &Swarm,
+    ids: &[String],
+    updated: &[String],
+    options: WaitOptions,
+) -> Result<()> {
+    let mut deadline = std::pin::pin!(expiry(options.timeout));
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-    loop {
+    for id in ids {
+        let mut watchdog = Watchdog::new(swarm, id, options);
         tokio::select! {
-            // Cancel-safe: an event is either taken or still in the stream.
-            event = events.next() => match event {
-                Some(event) => board.show_event(event?),
-                None => return Ok(true),
-            },
-            // Cancel-safe: the future is pinned and resumes.
+            result = follow_service(swarm, id, &mut watchdog, options.quiet) => result?,
+            () = &mut deadline => return Err(watchdog.timeout_error().await),
             _ = &mut interrupt => {
                 output::print_line(format!(
-                    "Operation continuing in background.\nUse `skep service ps {service}` to check progress."
+                    "Operation continuing in background.\nUse `skep service ps {id}` to check progress."
                 ))?;
-                return Ok(false);
+                ensure!(!options.requires_outcome(), "interrupted before the update was complete");
+                return Ok(());
             }
         }
     }
+    if options.strict { fail_if_rolled_back(swarm, updated).await } else { Ok(()) }
+}
+
+async fn fail_if_rolled_back(swarm: &Swarm, ids: &[String]) -> Result<()> {
+    let mut failures = Vec::new();
+    for id in ids {
+        let service = swarm.service(id).await?;
+        let status = service.update_status.clone().unwrap_or_default();
+        if status.state.is_some_and(|state| state.starts_with("rollback")) {
+            let message = status.message.unwrap_or_default();
+            let task_id = message.split_once(" task ").and_then(|(_, rest)| rest.split([' ', ':', ';']).next());
+            let log = log_excerpt(swarm, task_id.unwrap_or_default()).await;
+            failures.push(format!("service {}: {message}{log}", service.name()));
+        }
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// Shows the progress of one service. It is reported as converged only once the watchdog has confirmed that.
+async fn follow_service(swarm: &Swarm, id: &str, watchdog: &mut Watchdog<'_>, quiet: bool) -> Result<()> {
+    let view = RefCell::new(ConvergenceView::new(StatusLines::new(quiet)));
+    let show_cause = |cause: &str| view.borrow_mut().show_cause(cause);
+    let follow = async {
+        let (mut events, mut ending) = (swarm.follow_service(id).await?, Vec::new());
+        while let Some(event) = events.next().await {
+            match event? {
+                event @ (Event::Converged(_) | Event::RolledBack(_)) => ending.push(event),
+                event => view.borrow_mut().show_event(event),
+            }
+        }
+        anyhow::Ok(ending)
+    };
+    let ending = tokio::select! {
+        result = follow => match result {
+            Ok(ending) => ending,
+            Err(error) => return Err(watchdog.explain(error).await),
+        },
+        error = watchdog.watch(show_cause) => return Err(error),
+    };
+    if !ending.is_empty() {
+        watchdog.confirm(show_cause).await?;
+    }
+    ending.into_iter().for_each(|event| view.borrow_mut().show_event(event));
+    Ok(())
 }
 
 /// Renders convergence events as progress lines.
@@ -107,6 +185,12 @@ impl ConvergenceView {
             Event::Converged(service) => self.screen.set_line("verify", &format!("Service {service} converged")),
             Event::RolledBack(words) => self.screen.set_line("rollback", &words),
         }
+    }
+
+    fn show_cause(&mut self, cause: &str) {
+        // A line that wraps cannot be redrawn.
+        let width = if self.screen.is_terminal() { 70 } else { usize::MAX };
+        self.screen.set_line("waiting", &human::ellipsis(cause, width));
     }
 
     fn show_job_progress(&mut self, job: &JobProgress) {
@@ -161,13 +245,22 @@ impl StatusLines {
         Self { terminal: std::io::stdout().is_terminal(), quiet, lines: Vec::new() }
     }
 
+    /// As [`StatusLines::new`], for lines that are too many or too long to redraw.
+    pub(crate) fn scrolling(quiet: bool) -> Self {
+        Self { terminal: false, quiet, lines: Vec::new() }
+    }
+
+    pub(crate) fn has_line(&self, name: &str) -> bool {
+        self.lines.iter().any(|(other, _)| other == name)
+    }
+
     /// Whether lines can be drawn again.
     pub(crate) fn is_terminal(&self) -> bool {
         self.terminal
     }
 
     fn reserve_line(&mut self, name: &str) {
-        if self.terminal && !self.lines.iter().any(|(other, _)| other == name) {
+        if self.terminal && !self.has_line(name) {
             self.set_line(name, " ");
         }
     }
@@ -180,7 +273,7 @@ impl StatusLines {
     }
 
     /// Prints a final message that belongs to no named line.
-    fn print_final_message(&self, text: &str) {
+    pub(crate) fn print_final_message(&self, text: &str) {
         if !self.quiet {
             // Write errors are ignored, as for the other lines.
             output::print_line(text).ok();
@@ -227,6 +320,15 @@ mod tests {
     fn task(place: &str) -> Progress {
         let state = Some("running".to_owned());
         Progress { place: place.to_owned(), node: None, state, step: 9, error: String::new() }
+    }
+
+    #[test]
+    fn only_a_strict_wait_has_a_default_limit_and_0_lifts_it() {
+        let limit = |strict, progress_timeout| {
+            WaitOptions::new(false, strict, &WaitLimits { timeout: None, progress_timeout }).progress_timeout_ns()
+        };
+        assert_eq!([limit(true, None), limit(false, None)], [PROGRESS_TIMEOUT_DEFAULT_NS, 0]);
+        assert_eq!([limit(true, Some(0)), limit(false, Some(7))], [0, 7]);
     }
 
     #[test]

@@ -2,7 +2,6 @@
 
 use anyhow::Result;
 use skep_engine::services;
-use skep_image::PullOptions;
 
 use super::{converge, image_pinning_options, spec};
 use crate::args::service::Create;
@@ -14,15 +13,14 @@ pub(crate) fn create_service(node: &Node, args: Create) -> Result<i32> {
     let request = services::ValidatedSpec::new(&spec::service_spec_from_flags(&args)?)?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = PullOptions::for_environment(&context::registry_environment())?;
+        let registries = context::pull_options()?;
         let created = swarm.create_validated_service(request, &registries, image_pinning_options(&args.common)).await?;
         for warning in created.warnings.iter().flatten() {
             eprintln!("{warning}");
         }
         output::print_line(&created.id)?;
-        if !args.common.detach {
-            converge::wait_for_convergence(&swarm, &created.id, args.common.quiet).await?;
-        }
+        let options = converge::WaitOptions::new(args.common.quiet, false, &args.common.limits);
+        converge::wait_unless_detached(&swarm, &[created.id], args.common.detach, options).await?;
         Ok(0)
     })
 }

@@ -1,7 +1,9 @@
 //! `service rebalance`.
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
+use skep_common::duration;
 
+use super::converge;
 use crate::args::service::Rebalance;
 use crate::context::{self, Node};
 use crate::format::output;
@@ -12,7 +14,8 @@ pub(crate) fn rebalance_service(node: &Node, args: &Rebalance) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let asked = swarm.rebalance_service(name, args.parallelism).await?;
-        if args.detach {
+        let timeout = args.timeout.and_then(duration::positive_duration);
+        if args.detach && timeout.is_none() {
             output::print_line(name)?;
             return Ok(0);
         }
@@ -22,9 +25,15 @@ pub(crate) fn rebalance_service(node: &Node, args: &Rebalance) -> Result<i32> {
                 1 => output::print_line(format!("{name}: 1 task moved"))?,
                 moved => output::print_line(format!("{name}: {moved} tasks moved"))?,
             },
-            _ = tokio::signal::ctrl_c() => output::print_line(format!(
-                "Operation continuing in background.\nUse `skep service ps {name}` to check progress."
-            ))?,
+            () = converge::expiry(timeout) => {
+                bail!("timed out: the tasks of service {name} are still moving: see `skep service ps {name}`")
+            }
+            _ = tokio::signal::ctrl_c() => {
+                output::print_line(format!(
+                    "Operation continuing in background.\nUse `skep service ps {name}` to check progress."
+                ))?;
+                ensure!(timeout.is_none(), "interrupted before the tasks had moved");
+            }
         }
         Ok(0)
     })

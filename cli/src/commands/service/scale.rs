@@ -46,9 +46,8 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
                 }
             }
         }
-        if !args.detach {
-            converge::wait_for_services(&swarm, &scaled, false).await?;
-        }
+        let options = converge::WaitOptions::new(false, false, &args.limits);
+        converge::wait_unless_detached(&swarm, &scaled, args.detach, options).await?;
         Ok(code)
     })
 }

@@ -3,7 +3,6 @@
 use anyhow::{Result, bail};
 use skep_engine::services::Step;
 use skep_engine::services::image::Pinning;
-use skep_image::PullOptions;
 
 use super::{converge, edit, image_pinning_options};
 use crate::args::service::Rollback;
@@ -16,7 +15,7 @@ use crate::format::output;
 pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = || PullOptions::for_environment(&context::registry_environment());
+        let registries = context::pull_options;
         let with_previous_auth = args.registry_auth_from == "previous-spec";
         let pinning = Pinning { with_previous_auth, ..image_pinning_options(&args.common) };
         let edit = edit::service_edit_from_flags(args)?;
@@ -38,12 +37,8 @@ pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
             eprintln!("{warning}");
         }
         output::print_line(&args.service)?;
-        if args.fail_on_rollback {
-            let updated = [changed.id];
-            converge::wait_and_fail_on_rollback(&swarm, &updated, &updated, args.common.quiet).await?;
-        } else if !args.common.detach {
-            converge::wait_for_convergence(&swarm, &changed.id, args.common.quiet).await?;
-        }
+        let options = converge::WaitOptions::new(args.common.quiet, args.fail_on_rollback, &args.common.limits);
+        converge::wait_unless_detached(&swarm, &[changed.id], args.common.detach, options).await?;
         Ok(0)
     })
 }
@@ -55,9 +50,8 @@ pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, step: Step) -> Re
         let changed = swarm.step_service(&args.service, step).await?;
         changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         output::print_line(&args.service)?;
-        if !args.detach {
-            converge::wait_for_convergence(&swarm, &changed.id, args.quiet).await?;
-        }
+        let options = converge::WaitOptions::new(args.quiet, false, &args.limits);
+        converge::wait_unless_detached(&swarm, &[changed.id], args.detach, options).await?;
         Ok(0)
     })
 }

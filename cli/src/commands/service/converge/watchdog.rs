@@ -1,0 +1,160 @@
+//! Polls the leader's verdict on a service, so that a wait ends when the service is stalled or its routes refuse connections.
+
+use std::time::Duration;
+
+use anyhow::{Error, Result, anyhow};
+use skep_common::duration::{self, nanoseconds};
+use skep_engine::ErrorKind;
+use skep_engine::services::progress::{ServiceCheck, ServiceOutcome, StallTimer};
+use skep_engine::stacks::{ReleaseFailure, ReleaseFailureKind};
+use skep_engine::swarm::Swarm;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{PROGRESS_TIMEOUT_DEFAULT, WaitOptions};
+use crate::format::{human, printable};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for a last check, which only explains an error.
+const LAST_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const LOG_LINES: u16 = 20;
+const LOG_LINE_WIDTH_MAX: usize = 1000;
+
+pub(super) struct Watchdog<'a> {
+    swarm: &'a Swarm,
+    service_id: &'a str,
+    options: WaitOptions,
+    started: Instant,
+    timer: StallTimer,
+    /// From the latest check.
+    detail: ReleaseFailure,
+    /// False once the managers turn out to be too old for checks.
+    is_supported: bool,
+}
+
+impl<'a> Watchdog<'a> {
+    pub(super) fn new(swarm: &'a Swarm, service_id: &'a str, options: WaitOptions) -> Self {
+        let cause = "it has not converged: see `skep service ps`".to_owned();
+        let detail = ReleaseFailure { service: service_id.to_owned(), cause, ..ReleaseFailure::default() };
+        let (started, timer) = (Instant::now(), StallTimer::default());
+        Self { swarm, service_id, options, started, timer, detail, is_supported: true }
+    }
+
+    /// Returns only when the service has failed, or has been stalled for too long. `show` gets the cause of a stall.
+    pub(super) async fn watch(&mut self, show: impl Fn(&str)) -> Error {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if let Err(error) = self.check(None, &show).await {
+                return error;
+            }
+        }
+    }
+
+    /// Waits until the leader agrees that the service has converged, and its routes accept connections.
+    pub(super) async fn confirm(&mut self, show: impl Fn(&str)) -> Result<()> {
+        let grace = self.options.progress_timeout.unwrap_or(PROGRESS_TIMEOUT_DEFAULT);
+        while let Some(outcome) = self.check(Some(grace), &show).await? {
+            let can_end = self.options.requires_outcome() || self.detail.kind() == ReleaseFailureKind::RouteRefused;
+            match outcome {
+                ServiceOutcome::Canary => break,
+                ServiceOutcome::Converged if self.detail.cause.is_empty() => break,
+                ServiceOutcome::Stalled if can_end => {}
+                ServiceOutcome::Converged | ServiceOutcome::Stalled => {
+                    eprintln!("WARNING: {}", describe_failure(&self.detail));
+                    break;
+                }
+                _ => {}
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Checks the service once; `None` if the managers cannot.
+    async fn check(&mut self, route_grace: Option<Duration>, show: impl Fn(&str)) -> Result<Option<ServiceOutcome>> {
+        let Some(check) = self.request_check(route_grace).await? else { return Ok(None) };
+        let stalled_ns = self.timer.observe(&check, nanoseconds(self.started.elapsed()));
+        let limit_ns = self.options.progress_timeout_ns();
+        match check.outcome() {
+            ServiceOutcome::Failed => return Err(self.error("").await),
+            ServiceOutcome::Stalled if (1..=stalled_ns).contains(&limit_ns) => {
+                return Err(self.error(&format!("no progress for {}: ", duration::display(limit_ns))).await);
+            }
+            ServiceOutcome::Stalled => show(&self.detail.cause),
+            _ => {}
+        }
+        Ok(Some(check.outcome()))
+    }
+
+    async fn request_check(&mut self, route_grace: Option<Duration>) -> Result<Option<ServiceCheck>> {
+        if !self.is_supported {
+            return Ok(None);
+        }
+        let check = match self.swarm.check_services(&[self.service_id.to_owned()], route_grace).await {
+            Ok(mut checks) => checks.pop().ok_or_else(|| anyhow!("the manager sent no state for the service"))?,
+            Err(error) if error.kind() == ErrorKind::NotSupported => {
+                self.is_supported = false;
+                if self.options.progress_timeout.is_some() {
+                    eprintln!(
+                        "WARNING: the managers are too old to detect stalls or check routes; only --timeout applies"
+                    );
+                }
+                return Ok(None);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.detail = check.detail.clone().unwrap_or_default();
+        Ok(Some(check))
+    }
+
+    /// Replaces an error of the progress stream by one with the service's name and log, if the leader sees a failure too.
+    pub(super) async fn explain(&mut self, error: Error) -> Error {
+        match timeout(LAST_CHECK_TIMEOUT, self.request_check(None)).await {
+            Ok(Ok(Some(check))) if check.outcome() == ServiceOutcome::Failed => self.error("").await,
+            _ => error,
+        }
+    }
+
+    /// The error for `--timeout`.
+    pub(super) async fn timeout_error(&mut self) -> Error {
+        // A check without a probe would lose a route's refusal.
+        if self.detail.kind() != ReleaseFailureKind::RouteRefused
+            && !matches!(timeout(LAST_CHECK_TIMEOUT, self.request_check(None)).await, Ok(Ok(_)))
+        {
+            self.detail.cause = "the managers do not answer".into();
+            self.detail.task_id.clear();
+        }
+        if self.detail.cause.is_empty() {
+            self.detail.cause = "verifying that tasks are stable".into();
+        }
+        self.error(&format!("timed out after {}: ", duration::display(self.options.timeout_ns()))).await
+    }
+
+    async fn error(&self, prefix: &str) -> Error {
+        anyhow!("{prefix}{}{}", describe_failure(&self.detail), log_excerpt(self.swarm, &self.detail.task_id).await)
+    }
+}
+
+/// The service and the cause, on one line.
+pub(crate) fn describe_failure(ReleaseFailure { service, cause, .. }: &ReleaseFailure) -> String {
+    // Scripts match the start of Docker's messages.
+    let is_from_docker = ["service update paused", "service rollback paused"].iter().any(|it| cause.starts_with(it));
+    printable::line(&match service.as_str() {
+        "" => cause.clone(),
+        _ if is_from_docker => format!("{cause} (service {service})"),
+        _ => format!("service {service}: {cause}"),
+    })
+}
+
+/// The end of a task's log, to append to an error. It is empty if there is no task or no output.
+pub(crate) async fn log_excerpt(swarm: &Swarm, task_id: &str) -> String {
+    if task_id.is_empty() {
+        return String::new();
+    }
+    match swarm.last_log_lines(task_id, LOG_LINES).await {
+        Ok(lines) if lines.is_empty() => String::new(),
+        Ok(lines) => lines.iter().fold(format!("\nLast log lines of task {task_id}:"), |text, line| {
+            text + "\n  " + &printable::line(&human::ellipsis(&line.replace('\t', "    "), LOG_LINE_WIDTH_MAX))
+        }),
+        Err(error) => format!("\nThe log of task {task_id} is not available: {}", printable::line(&error.to_string())),
+    }
+}

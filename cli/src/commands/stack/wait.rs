@@ -1,0 +1,299 @@
+//! Follows a release to its end, and reports what became of each service. The leader advances it and enforces its limits.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use skep_engine::services::progress::{ServiceCheck, ServiceOutcome};
+use skep_engine::stacks::{Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseState};
+use skep_engine::swarm::Swarm;
+use tokio::time::{Instant, sleep};
+
+use crate::commands::service::converge::{
+    PROGRESS_TIMEOUT_DEFAULT, StatusLines, WaitOptions, describe_failure, expiry, log_excerpt,
+};
+use crate::format::{output, printable};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the causes of unfinished services are fetched.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A slow check must not delay the log of a failed task, which a rollback may remove.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long after `--timeout` the client ends the wait if the leader has not.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
+
+/// Waits until the release has ended, or waits only for the promotion of a canary.
+pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: WaitOptions) -> Result<()> {
+    let mut follower = Follower {
+        swarm,
+        release: release.clone(),
+        screen: StatusLines::scrolling(options.quiet),
+        checks: Vec::new(),
+        checked_at: Instant::now(),
+        log: None,
+    };
+    tokio::select! {
+        result = follower.follow(options) => result?,
+        _ = tokio::signal::ctrl_c() => {
+            let hint = format!("Use `skep stack history {}` to check progress.", release.stack);
+            if follower.release.failure.is_none() {
+                ensure!(!options.requires_outcome(), "interrupted before the update was complete. {hint}");
+                output::print_line(format!("Operation continuing in background.\n{hint}"))?;
+                return Ok(());
+            }
+        }
+    }
+    follower.report(options)
+}
+
+struct Follower<'a> {
+    swarm: &'a Swarm,
+    release: Release,
+    screen: StatusLines,
+    /// The latest checks of the services that are converging.
+    checks: Vec<ServiceCheck>,
+    checked_at: Instant,
+    /// The failed task's log, fetched as soon as the failure is known.
+    log: Option<String>,
+}
+
+impl Follower<'_> {
+    async fn follow(&mut self, options: WaitOptions) -> Result<()> {
+        // The rollback of an atomic release begins when the time may already be up.
+        let rollback_timeout = options.timeout.map(|timeout| timeout.max(PROGRESS_TIMEOUT_DEFAULT));
+        for (state, timeout) in
+            [(ReleaseState::Running, options.timeout), (ReleaseState::RollingBack, rollback_timeout)]
+        {
+            let result = tokio::select! {
+                result = self.poll_during(state, options) => result,
+                () = expiry(timeout.map(|timeout| timeout + TIMEOUT_MARGIN)) => {
+                    Err(anyhow::anyhow!("timed out, and the managers have not reported its end"))
+                }
+            };
+            if result.is_err() && self.release.failure.is_some() {
+                eprintln!("{}", self.failure_text());
+            }
+            let Release { number, stack, .. } = &self.release;
+            result
+                .with_context(|| format!("stopped waiting for release {number} (see `skep stack history {stack}`)"))?;
+        }
+        if let (Some(failure), Some(log)) = (&self.release.rollback_failure, &mut self.log) {
+            *log += &format!("\nThe rollback failed too: {}", describe_failure(failure));
+            *log += &log_excerpt(self.swarm, &failure.task_id).await;
+        }
+        Ok(())
+    }
+
+    async fn poll_during(&mut self, state: ReleaseState, options: WaitOptions) -> Result<()> {
+        loop {
+            if let (Some(failure), None) = (&self.release.failure, &self.log) {
+                self.log = Some(log_excerpt(self.swarm, &failure.task_id).await);
+            }
+            self.show_progress();
+            if self.release.state() != state || is_at_rest(&self.release, &self.checks, options) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+            self.refresh_checks().await;
+            self.release = self.swarm.refresh_release(&self.release).await?.context("the stack was removed")?;
+        }
+    }
+
+    async fn refresh_checks(&mut self) {
+        let converging = self.release.services.iter().filter(|service| is_converging(service));
+        let ids: Vec<String> = converging.map(|service| service.service_id.clone()).collect();
+        if ids.is_empty() || self.checked_at.elapsed() < CHECK_INTERVAL {
+            return;
+        }
+        // These only explain the progress: the release reports failures, and its request reports lost managers.
+        let request = self.swarm.check_services(&ids, Some(Duration::MAX));
+        if let Ok(Ok(checks)) = tokio::time::timeout(CHECK_TIMEOUT, request).await {
+            self.checks = checks;
+        }
+        self.checked_at = Instant::now();
+    }
+
+    fn show_progress(&mut self) {
+        for service in &self.release.services {
+            let detail = find_check(&self.checks, service).and_then(|check| check.detail.as_ref());
+            let cause = detail.map_or("", |detail| &detail.cause);
+            // An unchanged service appears only if it holds up the release.
+            let is_shown = service.action() != ReleaseAction::Keep
+                || self.screen.has_line(&service.name)
+                || !matches!(service.stage(), ReleaseStage::Waiting | ReleaseStage::Done | ReleaseStage::Skipped);
+            let text = progress_text(service, cause);
+            if is_shown && !text.is_empty() {
+                self.screen.set_line(&service.name, &text);
+            }
+        }
+    }
+
+    fn failure_text(&self) -> String {
+        let cause = self.release.failure.as_ref().map(describe_failure).unwrap_or_default();
+        format!("release {} failed: {cause}{}", self.release.number, self.log.as_deref().unwrap_or_default())
+    }
+
+    fn report(&self, options: WaitOptions) -> Result<()> {
+        let release @ Release { number, stack, .. } = &self.release;
+        for service in release.services.iter().filter(|it| it.stage() == ReleaseStage::Done && !it.message.is_empty()) {
+            eprintln!("WARNING: service {}: {}", service.name, printable::line(&service.message));
+        }
+        match (release.state(), &release.failure) {
+            (ReleaseState::Succeeded, _) => self.screen.print_final_message(&format!("Release {number} succeeded.")),
+            (ReleaseState::Running, None) => self.screen.print_final_message(&format!(
+                "Release {number} waits for `skep service promote` or `skep service abort`."
+            )),
+            (ReleaseState::Superseded, None) => {
+                bail!("release {number} was superseded by a later one: see `skep stack history {stack}`")
+            }
+            _ if is_tolerated(release, options) => eprintln!(
+                "WARNING: {}\n{}\nUse --fail-on-rollback or --atomic to make this an error.",
+                self.failure_text(),
+                describe_aftermath(release)
+            ),
+            _ => bail!("{}\n{}", self.failure_text(), describe_aftermath(release)),
+        }
+        Ok(())
+    }
+}
+
+fn is_converging(service: &ReleaseService) -> bool {
+    matches!(service.stage(), ReleaseStage::Applied | ReleaseStage::Reverting)
+        && service.action() != ReleaseAction::Remove
+}
+
+fn find_check<'a>(checks: &'a [ServiceCheck], service: &ReleaseService) -> Option<&'a ServiceCheck> {
+    checks.iter().find(|check| check.service_id == service.service_id)
+}
+
+/// Whether a running release has nothing left to wait for: only canaries remain or, after a failure, stalled services.
+fn is_at_rest(release: &Release, checks: &[ServiceCheck], options: WaitOptions) -> bool {
+    let in_stage = |stage| release.services.iter().filter(move |service| service.stage() == stage);
+    let is_stalled = |service| find_check(checks, service).is_some_and(|it| it.outcome() == ServiceOutcome::Stalled);
+    release.state() == ReleaseState::Running
+        && match in_stage(ReleaseStage::Applied).next() {
+            None => in_stage(ReleaseStage::Canary).next().is_some(),
+            Some(_) => {
+                release.failure.is_some()
+                    && !is_tolerated(release, options)
+                    && in_stage(ReleaseStage::Applied).all(is_stalled)
+            }
+        }
+}
+
+/// Whether the failure exits with 0, as in Docker: updates were rolled back by their failure action, and nothing was withheld.
+fn is_tolerated(release: &Release, options: WaitOptions) -> bool {
+    let Some(failure) = release.failure.as_ref().filter(|it| it.kind() == ReleaseFailureKind::RolledBack) else {
+        return false;
+    };
+    let is_harmless = |service: &ReleaseService| match service.stage() {
+        ReleaseStage::Failed => service.name == failure.service || service.message.starts_with("rollback completed"),
+        ReleaseStage::Skipped => service.action() == ReleaseAction::Keep,
+        ReleaseStage::Applied => release.state() == ReleaseState::Running,
+        _ => true,
+    };
+    !options.strict && release.state() != ReleaseState::Superseded && release.services.iter().all(is_harmless)
+}
+
+fn progress_text(service: &ReleaseService, cause: &str) -> String {
+    let message = &service.message;
+    match (service.stage(), service.action()) {
+        (ReleaseStage::Waiting | ReleaseStage::Canary, _) => message.clone(),
+        (ReleaseStage::Applied, _) => cause.to_owned(),
+        (ReleaseStage::Done, ReleaseAction::Remove) | (ReleaseStage::Reverted, ReleaseAction::Create) => {
+            "removed".into()
+        }
+        (ReleaseStage::Done, _) => "converged".into(),
+        (ReleaseStage::Failed, _) => format!("failed: {message}"),
+        (ReleaseStage::Skipped, _) => format!("skipped: {message}"),
+        (ReleaseStage::Reverting, _) => "rolling back".into(),
+        (ReleaseStage::Reverted, _) => "rolled back".into(),
+    }
+}
+
+/// What a failed release has left: the services by their fate, and the release that runs or can be restored.
+fn describe_aftermath(release: &Release) -> String {
+    let fate = |service: &ReleaseService| match (service.stage(), service.action()) {
+        (ReleaseStage::Failed, _) => Some("Failed"),
+        (ReleaseStage::Reverted, ReleaseAction::Create) | (ReleaseStage::Done, ReleaseAction::Remove) => {
+            Some("Removed")
+        }
+        (ReleaseStage::Reverted, _) => Some("Rolled back"),
+        (_, ReleaseAction::Keep) => None,
+        (ReleaseStage::Waiting | ReleaseStage::Skipped, ReleaseAction::Create) => Some("Not started"),
+        (ReleaseStage::Waiting | ReleaseStage::Skipped, _) => Some("Not changed"),
+        (ReleaseStage::Done, _) => Some("Changed"),
+        (ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Reverting, _) => Some("Not finished"),
+    };
+    let mut groups = std::collections::BTreeMap::<_, Vec<&str>>::new();
+    for (fate, service) in release.services.iter().filter_map(|service| Some((fate(service)?, service))) {
+        groups.entry(fate).or_default().push(&service.name);
+    }
+    let stack = &release.stack;
+    let ending = match (release.state(), release.previous_good) {
+        (ReleaseState::RolledBack, 0) => "The services are as they were before this release.".to_owned(),
+        (ReleaseState::RolledBack, good) => format!("Release {good} runs."),
+        (ReleaseState::RollingBack, _) => format!("The rollback continues: see `skep stack history {stack}`."),
+        (ReleaseState::Superseded, _) => {
+            format!("A later release has superseded it: see `skep stack history {stack}`.")
+        }
+        (_, 0) => "The stack has no earlier good release.".to_owned(),
+        (_, good) => {
+            format!("The last good release is {good}: `skep stack rollback --to {good} {stack}` returns to it.")
+        }
+    };
+    let lines = groups.iter().map(|(fate, names)| format!("{fate}: {}", names.join(", ")));
+    lines.chain([ending]).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_engine::stacks::ReleaseFailure;
+
+    use super::*;
+
+    /// A release in which `db` has failed, and the update of `web` is at `stage`.
+    fn release(state: ReleaseState, kind: ReleaseFailureKind, stage: ReleaseStage) -> Release {
+        let service = |(name, stage): (&str, ReleaseStage)| ReleaseService {
+            name: name.into(),
+            service_id: name.into(),
+            action: ReleaseAction::Update.into(),
+            stage: stage.into(),
+            ..ReleaseService::default()
+        };
+        Release {
+            state: state.into(),
+            services: [("db", ReleaseStage::Failed), ("web", stage)].map(service).into(),
+            failure: Some(ReleaseFailure { kind: kind.into(), service: "db".into(), ..ReleaseFailure::default() }),
+            ..Release::default()
+        }
+    }
+
+    #[test]
+    fn only_a_rollback_that_withheld_nothing_exits_with_0() {
+        use ReleaseFailureKind::{Paused, RolledBack};
+        for (kind, stage, strict, expected) in [
+            (RolledBack, ReleaseStage::Done, false, true),
+            (RolledBack, ReleaseStage::Done, true, false),
+            (RolledBack, ReleaseStage::Skipped, false, false),
+            (RolledBack, ReleaseStage::Failed, false, false),
+            (RolledBack, ReleaseStage::Applied, false, false),
+            (Paused, ReleaseStage::Done, false, false),
+        ] {
+            let options = WaitOptions { strict, ..WaitOptions::default() };
+            assert_eq!(
+                is_tolerated(&release(ReleaseState::Failed, kind, stage), options),
+                expected,
+                "{kind:?} {stage:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_failed_release_is_followed_only_while_a_service_is_at_work() {
+        let release = release(ReleaseState::Running, ReleaseFailureKind::JobFailed, ReleaseStage::Applied);
+        for (outcome, expected) in [(ServiceOutcome::Working, false), (ServiceOutcome::Stalled, true)] {
+            let check = ServiceCheck { service_id: "web".into(), outcome: outcome.into(), ..ServiceCheck::default() };
+            assert_eq!(is_at_rest(&release, &[check], WaitOptions::default()), expected);
+        }
+    }
+}
