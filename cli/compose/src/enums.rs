@@ -25,10 +25,11 @@ const ENUMS: &[(&str, &[&str])] = &[
     ("volumes.type", &["bind", "volume", "tmpfs", "image", "cluster", "npipe"]),
 ];
 
-pub(crate) fn validate_enum_values(project: &Node) -> Result<()> {
-    for service in project.get("services").and_then(Node::as_map).iter().flat_map(|services| &services.0) {
-        for (path, words) in ENUMS {
-            validate_enum_at_path(&service.value, path, words).map_err(|error| {
+/// Refuses unknown values, and gives the others the case that they have in [`ENUMS`], which the converters compare with.
+pub(crate) fn normalize_enum_values(project: &mut Node) -> Result<()> {
+    for service in project.entries_mut("services") {
+        for (path, allowed) in ENUMS {
+            normalize_at_path(&mut service.value, path, allowed).map_err(|error| {
                 error.prepend_path_key(path).prepend_path_key(&service.key).prepend_path_key("services")
             })?;
         }
@@ -36,15 +37,17 @@ pub(crate) fn validate_enum_values(project: &Node) -> Result<()> {
     Ok(())
 }
 
-fn validate_enum_at_path(node: &Node, path: &str, words: &[&str]) -> Result<()> {
+fn normalize_at_path(node: &mut Node, path: &str, allowed: &[&str]) -> Result<()> {
     let (key, rest) = path.split_once('.').unwrap_or((path, ""));
-    match &node.value {
-        Value::List(items) => items.iter().try_for_each(|item| validate_enum_at_path(item, path, words)),
-        Value::Map(map) => map.get(key).map_or(Ok(()), |inner| validate_enum_at_path(inner, rest, words)),
-        Value::Text(text)
-            if path.is_empty() && !text.is_empty() && !words.iter().any(|word| word.eq_ignore_ascii_case(text)) =>
-        {
-            Err(Error::at(&node.place, format!("{text:?} is not one of {}", words.join(", "))))
+    match &mut node.value {
+        Value::List(items) => items.iter_mut().try_for_each(|item| normalize_at_path(item, path, allowed)),
+        Value::Map(map) => map.get_mut(key).map_or(Ok(()), |inner| normalize_at_path(inner, rest, allowed)),
+        Value::Text(text) if path.is_empty() && !text.is_empty() && !allowed.contains(&text.as_str()) => {
+            if !allowed.iter().any(|value| value.eq_ignore_ascii_case(text)) {
+                return Err(Error::at(&node.place, format!("{text:?} is not one of {}", allowed.join(", "))));
+            }
+            text.make_ascii_lowercase();
+            Ok(())
         }
         Value::Text(_) | Value::Null => Ok(()),
     }

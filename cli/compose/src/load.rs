@@ -66,6 +66,12 @@ pub(crate) fn load_without_service_files(request: &Request<'_>) -> Result<Loaded
     load_project(request, ServiceFiles::Skip)
 }
 
+pub(crate) fn load_selected(request: &Request<'_>) -> Result<Loaded> {
+    let Loaded { mut project, mut warnings } = load_without_service_files(request)?;
+    project.read_selected_service_files(request, &mut warnings)?;
+    Ok(Loaded { project, warnings: without_repetitions(warnings) })
+}
+
 fn load_project(request: &Request<'_>, service_files: ServiceFiles<'_>) -> Result<Loaded> {
     let (tree, context, mut warnings) = load_tree(request, request.name.as_deref(), false)?;
     let project = Project::new(tree, project::LoadContext { service_files, ..context }, &mut warnings)?;

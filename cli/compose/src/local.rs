@@ -62,7 +62,19 @@ impl LocalProject {
     /// # Errors
     /// A file cannot be read or is invalid.
     pub fn load(&self) -> Result<Loaded> {
-        let mut loaded = self.with_request(crate::load)?;
+        self.load_with(crate::load)
+    }
+
+    /// Loads the project, and reads `env_file` and `label_file` only for [`Self::services`] and their dependencies.
+    ///
+    /// # Errors
+    /// As [`Self::load`]; there is no such service.
+    pub fn load_selected(&self) -> Result<Loaded> {
+        self.load_with(crate::load::load_selected)
+    }
+
+    fn load_with(&self, load: fn(&Request<'_>) -> Result<Loaded>) -> Result<Loaded> {
+        let mut loaded = self.with_request(load)?;
         // `compose ls` may run in another directory.
         for file in loaded.project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
             *file = absolute(file)?;
@@ -75,7 +87,7 @@ impl LocalProject {
     /// # Errors
     /// As [`Self::load`].
     pub fn load_without_service_files(&self) -> Result<Loaded> {
-        self.with_request(crate::load::load_without_service_files)
+        self.load_with(crate::load::load_without_service_files)
     }
 
     /// Loads the project as one document, with [`Config::for_stack`] or [`Config::for_compose`].

@@ -92,10 +92,10 @@ impl LoadContext<'_> {
 }
 
 impl Project {
-    pub(crate) fn new(tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
+    pub(crate) fn new(mut tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
         let LoadContext { request, name, usual_name, environment, .. } = context.clone();
         if !request.is_raw {
-            crate::enums::validate_enum_values(&tree)?;
+            crate::enums::normalize_enum_values(&mut tree)?;
         }
         let Model { name: said, services, networks, volumes, secrets, configs, models } =
             read::deserialize_from_node(&tree)?;
@@ -300,6 +300,11 @@ impl Project {
                 service.networks.insert(DEFAULT_NETWORK.to_owned(), None);
             }
             uses_default |= service.networks.contains_key(DEFAULT_NETWORK);
+            if let Some(build) = &mut service.build {
+                for (name, value) in &mut build.args {
+                    *value = value.take().or_else(|| self.environment.get(name).cloned());
+                }
+            }
             match context.service_files {
                 ServiceFiles::Read => resolve_service_variables(service, &self.environment, context.request, warnings)
                     .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?,
@@ -317,6 +322,21 @@ impl Project {
         }
         if uses_default {
             self.networks.entry(DEFAULT_NETWORK.to_owned()).or_default();
+        }
+        Ok(())
+    }
+
+    /// Completes the request's services and their dependencies, after [`ServiceFiles::Skip`].
+    pub(crate) fn read_selected_service_files(
+        &mut self,
+        request: &Request<'_>,
+        warnings: &mut Vec<Warning>,
+    ) -> Result<()> {
+        let selected: BTreeSet<String> =
+            self.select_services(&request.services, true)?.into_iter().map(str::to_owned).collect();
+        for (name, service) in self.services.iter_mut().filter(|(name, _)| selected.contains(*name)) {
+            resolve_service_variables(service, &self.environment, request, warnings)
+                .map_err(|error| with_key_position(&self.tree, error, &["services", name, "env_file"]))?;
         }
         Ok(())
     }
@@ -519,10 +539,5 @@ pub(crate) fn resolve_service_variables(
     }
     labels.append(&mut service.labels);
     service.labels = labels;
-    if let Some(build) = &mut service.build {
-        for (name, value) in &mut build.args {
-            *value = value.take().or_else(|| environment.get(name).cloned());
-        }
-    }
     Ok(())
 }

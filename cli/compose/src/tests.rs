@@ -1,6 +1,7 @@
 //! Tests of the Compose specification's rules, each with an example file.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
+mod bundle;
 mod compatibility;
 mod extensions;
 

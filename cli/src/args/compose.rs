@@ -128,6 +128,9 @@ pub(crate) struct Config {
     /// Format the output. Values: [yaml | json]
     #[arg(long, value_name = "string", value_parser = ["yaml", "json"])]
     pub format: Option<String>,
+    /// Print the config hash of these comma-separated services, or of all with "*"
+    #[arg(long, value_name = "string", conflicts_with_all = ["format", "images", "named", "quiet", "services"])]
+    pub hash: Option<String>,
     /// Print the image names, one per line
     #[arg(long)]
     pub images: bool,

@@ -1,6 +1,7 @@
 //! Compose files as people have them, by skep alone: on one machine, and on a swarm.
 
 mod config;
+mod lifecycle;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -265,7 +266,7 @@ fn parts_go(project: &Project<'_>, said: &dyn Fn(&[&str]) -> String) {
     assert_eq!(images(), "");
 }
 
-/// What is there stays, and it is said what of it is not as the file says.
+/// A changed network is recreated. A changed volume is kept, with a warning.
 fn kept(lab: &Lab) {
     let text = "services: {a: {image: busybox, volumes: [\"data:/data\"]}}\nnetworks: {default: {internal: false}}\n\
                 volumes: {data: {labels: {a: b}}}\n";
@@ -276,7 +277,7 @@ fn kept(lab: &Lab) {
     assert!(again.code == 0 && !again.stderr.contains("WARNING"), "{again}");
     project.file("compose.yaml", &text.replace("internal: false", "internal: true").replace("a: b", "a: c"));
     let changed = up();
-    for words in ["network kept_default stays as it is", "(internal)", "volume kept_data stays as it is", "(labels)"] {
+    for words in ["Network kept_default  Recreated", "volume kept_data stays as it is", "(labels)"] {
         assert!(changed.code == 0 && changed.stderr.contains(words), "{changed}");
     }
     project.compose(&["down", "-v"]).ok();

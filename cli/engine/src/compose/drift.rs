@@ -1,5 +1,4 @@
-//! Detects drift between existing networks and volumes and their Compose definitions. They are kept, with a warning:
-//! changing one means recreating it while containers use it. No I/O.
+//! Detects drift between existing networks and volumes and their Compose definitions. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,7 +48,7 @@ fn format_drift_warning(kind: &str, name: &str, settings: &[(&str, bool)], remed
 }
 
 fn is_tool_label(label: &str, _: bool) -> bool {
-    label.starts_with(TOOL_LABEL_PREFIX)
+    label.starts_with(TOOL_LABEL_PREFIX) || label == super::INSTANCE_HASH
 }
 
 /// Whether two maps differ, ignoring the keys for which `is_left_out(key, is_requested)` holds.
@@ -67,8 +66,19 @@ fn ipam_differs(asked: &Ipam, present: &Ipam) -> bool {
     let (asked, present) = (pools_by_subnet(asked), pools_by_subnet(present));
     let is_ipv6 = |subnet: &str| subnet.contains(':');
     let is_open = |subnet: &str| !asked.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
-    asked.iter().any(|(subnet, pool)| present.get(subnet).is_none_or(|present| pool_differs(pool, present)))
-        || present.keys().any(|subnet| !asked.contains_key(subnet) && !is_open(subnet))
+    let exists = |subnet: &str, pool: &IpamConfig| {
+        present.iter().any(|(other, present)| subnet_matches(subnet, other) && !pool_differs(pool, present))
+    };
+    asked.iter().any(|(subnet, pool)| !exists(subnet, pool))
+        || present.keys().any(|subnet| !asked.keys().any(|other| subnet_matches(other, subnet)) && !is_open(subnet))
+}
+
+/// An unspecified address, as in `0.0.0.0/24`, requests any subnet of that size.
+fn subnet_matches(requested: &str, present: &str) -> bool {
+    match (requested.parse::<IpNet>(), present.parse::<IpNet>()) {
+        (Ok(any), Ok(present)) if any.addr().is_unspecified() => any.netmask() == present.netmask(),
+        _ => requested == present,
+    }
 }
 
 /// Address pools, keyed by subnet.
@@ -135,7 +145,9 @@ mod tests {
         let told = |settings: &str| network_drift_warning(&asked(settings), &present, "give it another name");
         assert_eq!(told(before), None);
         assert_eq!(told("driver_opts: {encrypted: \"\"}"), None, "its addresses may be any");
+        assert_eq!(told(&before.replace("10.9.0.0", "0.0.0.0")), None);
         for (settings, others) in [
+            (before.replace("10.9.0.0/24", "0.0.0.0/25"), "ipam"),
             (before.replace("10.9.0.0", "10.8.0.0").replace("10.9.0.1", "10.8.0.1"), "ipam"),
             (before.replace("10.9.0.1", "10.9.0.2"), "ipam"),
             (before.replace("encrypted: \"\"", ""), "driver_opts"),

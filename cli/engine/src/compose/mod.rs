@@ -5,12 +5,16 @@
 
 pub(crate) mod drift;
 mod extensions;
+mod fingerprint;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod hooks;
+mod labels;
 mod needs;
+mod networks;
 mod request;
 pub(crate) mod shared;
+mod start;
 mod stop;
 mod up;
 
@@ -23,6 +27,8 @@ use crate::docker::container::Summary;
 use crate::engine::Engine;
 use crate::error::Result;
 
+pub use self::fingerprint::service_config_hash;
+pub use self::labels::project_from_containers;
 pub use self::request::ContainerInstance;
 #[allow(deprecated)]
 pub use self::request::Which;
@@ -45,6 +51,8 @@ const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// A skep-specific label: the comma-separated anonymous volumes that a container inherited from the one it replaced.
 const INHERITED: &str = "skep.compose.inherited-volumes";
+/// A skep-specific label: the hash of what a container or network was created from.
+const INSTANCE_HASH: &str = "skep.compose.instance-hash";
 const NETWORK: &str = "com.docker.compose.network";
 const VOLUME: &str = "com.docker.compose.volume";
 const VERSION: &str = "com.docker.compose.version";
@@ -115,6 +123,8 @@ impl Engine {
     pub fn list_project_containers(&self, project: &str) -> Result<Vec<Member>> {
         let mut request = ListContainers { all: true, ..ListContainers::default() };
         request.filters.add("label", format!("{PROJECT}={project}"));
+        // An image that Compose has built passes its project label on to any container.
+        request.filters.add("label", ONE_OFF);
         let label = |container: &Summary, name: &str| container.labels.get(name).cloned().unwrap_or_default();
         let member = |container: Summary| Member {
             service: label(&container, SERVICE),

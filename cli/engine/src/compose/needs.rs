@@ -4,8 +4,9 @@ use skep_cluster::model::PREDEFINED_NETWORKS;
 use skep_compose::Project;
 use skep_compose::model::{Service, Volume};
 
-use super::shared::{invalid_project_error, to_network_request, with_labels};
-use super::{NETWORK, PROJECT, Tell, VERSION, VOLUME, drift, report_progress};
+use super::networks::{may_recreate, network_create_request};
+use super::shared::{invalid_project_error, with_labels};
+use super::{PROJECT, Tell, VERSION, VOLUME, drift, report_progress};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
 use crate::docker::volume::CreateRequest;
@@ -14,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::networks::ListNetworks;
 
 impl Engine {
-    /// Warnings about existing local networks and volumes that differ from their definitions.
+    /// Warnings about existing local networks and volumes that differ from their definitions, and that `up` never recreates.
     ///
     /// # Errors
     /// They cannot be read.
@@ -24,15 +25,11 @@ impl Engine {
             if !project.services.values().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
-            let present = self.inspect_network_blocking(&asked.name).or_else(none_if_not_found)?;
-            // A name may be the beginning of another one's id.
-            if let Some(present) = present.filter(|present| present.name == asked.name) {
-                let remedy = "remove it by `skep compose down`, or give it another name";
-                warnings.extend(drift::network_drift_warning(
-                    &to_network_request(asked, asked.labels.clone(), "bridge"),
-                    &present,
-                    remedy,
-                ));
+            let request = network_create_request(project, key, asked);
+            let present = self.find_local_network(&asked.name)?;
+            if let Some(present) = present.filter(|present| !may_recreate(project, key, &request, present)) {
+                let remedy = format!("remove it by `skep network rm {}`, or give it another name", asked.name);
+                warnings.extend(drift::network_drift_warning(&request, &present, &remedy));
             }
         }
         for (key, asked) in project.volumes.iter().filter(|(_, asked)| !asked.external) {
@@ -70,9 +67,7 @@ impl Engine {
                 let words = format!("network {} declared as external, but could not be found", asked.name);
                 return Err(Error::not_found(project.key_error(&["networks", key], words).to_string()));
             }
-            let own = [(PROJECT, project.name.as_str()), (NETWORK, key.as_str()), (VERSION, crate::VERSION)];
-            let request = to_network_request(asked, with_labels(&asked.labels, own), "bridge");
-            self.create_network(&request)
+            self.create_network(&network_create_request(project, key, asked))
                 .await
                 .map_err(|error| with_source_position(project, &["networks", key], error))?;
             report_progress(news, "Network", &asked.name, "Created");
@@ -125,7 +120,7 @@ fn volume_create_request<const N: usize>(asked: &Volume, own: [(&str, &str); N])
 }
 
 /// Adds the source position of the key at `path` to an error.
-fn with_source_position(project: &Project, path: &[&str], error: Error) -> Error {
+pub(super) fn with_source_position(project: &Project, path: &[&str], error: Error) -> Error {
     let place = invalid_project_error(project.key_error(path, "cannot be created"));
     error.because(place.to_string())
 }

@@ -459,9 +459,10 @@ fn to_restart_policy(service: &Service) -> RestartPolicy {
         (None, Some(asked)) => {
             let count = u32::try_from(asked.max_attempts.unwrap_or_default()).unwrap_or(u32::MAX);
             let (name, maximum_retry_count) = match asked.condition.as_deref() {
-                Some("none") => ("no", 0),
+                Some("none" | "no") => ("no", 0),
                 Some("on-failure") => ("on-failure", count),
-                _ => ("always", 0),
+                None | Some("" | "any") => ("always", 0),
+                Some(name) => (name, 0),
             };
             RestartPolicy { name: name.to_owned(), maximum_retry_count }
         }
@@ -535,6 +536,22 @@ mod tests {
         )]);
         let made = to_create_container(&project(&text), "web", which, &present)?;
         Ok((made.name, serde_json::to_value(made.body).unwrap()))
+    }
+
+    #[test]
+    fn each_restart_condition_keeps_its_meaning() {
+        for (condition, policy) in [
+            ("no", "no"),
+            ("None", "no"),
+            ("unless-stopped", "unless-stopped"),
+            ("ON-FAILURE", "on-failure"),
+            ("any", "always"),
+            ("always", "always"),
+        ] {
+            let keys = format!("deploy: {{restart_policy: {{condition: '{condition}'}}}}");
+            let (_, body) = asked(&keys, ContainerInstance::Number(1)).unwrap();
+            assert_eq!(body["HostConfig"]["RestartPolicy"]["Name"], policy, "{condition}");
+        }
     }
 
     #[test]

@@ -1,41 +1,31 @@
 //! `compose up`: reconciles services in dependency order, each after its `depends_on` conditions are met.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures::future::try_join_all;
 use skep_common::mount_point::same_place;
 use skep_common::names;
 use skep_compose::model::{Condition, FileMount};
 use skep_compose::{Project, Source, Warning, restarts_with};
-use skep_image::Digest;
 use skep_runtime::Owner;
 use skep_runtime::config::{ContainerRecord, MountType};
 
+use super::fingerprint::Fingerprint;
 use super::request::{self, ContainerInstance, file_mount_target};
 use super::shared::{DEFAULT_FILE_MODE, desired_replica_count, invalid_project_error};
-use super::stop::group_containers_by_service;
-use super::{
-    CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INHERITED, Member, Tell, VERSION, WORKING_DIRECTORY, containers_by_service,
-    report_progress,
-};
-use crate::blocking::{blocking_read, run_blocking};
+use super::start::post_start_hooks;
+use super::{INHERITED, Member, Tell, containers_by_service, report_progress};
+use crate::blocking::run_blocking;
 use crate::containers::{CreateContainer, RemoveContainer};
 use crate::convert::container::mounts::parse_bind;
 use crate::docker::Named;
-use crate::docker::container::State;
 use crate::docker::create::CreateResponse;
 use crate::docker::mount::Mount;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::images::PlatformChoice;
-use crate::streams::WaitCondition;
 
 /// Removal options for a container that may be replaced.
 const REMOVE_KEEPING_VOLUMES: RemoveContainer = RemoveContainer { force: true, volumes: false };
-
-/// How often a container's state is polled.
-const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Which containers are recreated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -43,7 +33,7 @@ pub enum Recreate {
     /// Those that differ from their definition.
     #[default]
     Changed,
-    /// All.
+    /// All of the named services. Their dependencies are recreated only if they differ.
     Always,
     /// None.
     Never,
@@ -71,11 +61,11 @@ pub struct Up {
 }
 
 /// A file that a container is given before it starts.
-struct InlineFile {
-    path: String,
-    text: String,
-    mode: u32,
-    owner: (u64, u64),
+pub(super) struct InlineFile {
+    pub(super) path: String,
+    pub(super) text: String,
+    pub(super) mode: u32,
+    pub(super) owner: (u64, u64),
 }
 
 impl Engine {
@@ -96,6 +86,8 @@ impl Engine {
     /// start, or a dependency fails. Objects already created remain.
     pub async fn compose_up(&self, project: &Project, how: &Up, news: Tell<'_>) -> Result<Vec<Member>> {
         let services = project.select_services(&how.services, !how.is_alone).map_err(invalid_project_error)?;
+        // Nothing is stopped for a project that lacks a secret.
+        services.iter().try_for_each(|key| collect_inline_secret_files(project, key).map(drop))?;
         self.ensure_project_resources(project, &services, news).await?;
         if how.remove_orphans {
             let members = self.load_project_containers(project).await?;
@@ -107,7 +99,11 @@ impl Engine {
             let orphans: Vec<&Member> = members.iter().filter(is_orphan).collect();
             self.stop_and_remove_containers(project, &orphans, how.timeout, news).await?;
         }
+        self.recreate_changed_networks(project, &services, how, news).await?;
         for key in &services {
+            if !how.is_only_made {
+                self.wait_for_dependencies(project, key, &|other| services.contains(&other), news).await?;
+            }
             let is_renewed = self.reconcile_compose_service(project, key, how, news).await?;
             if is_renewed && !how.is_only_made {
                 self.stop_dependent_services(project, key, &services, how.timeout, news).await?;
@@ -115,7 +111,12 @@ impl Engine {
         }
         if how.waits {
             for key in &services {
-                self.wait_for_service_condition(project, key, Condition::Started).await?;
+                let is_job = services.iter().any(|other| {
+                    let dependency = project.services.get(*other).and_then(|other| other.depends_on.get(*key));
+                    dependency.is_some_and(|dependency| dependency.condition == Condition::Completed)
+                });
+                let condition = if is_job { Condition::Completed } else { Condition::Started };
+                self.wait_for_service_condition(project, key, condition).await?;
             }
         }
         let members = self.load_project_containers(project).await?.into_iter();
@@ -140,9 +141,7 @@ impl Engine {
             let services = needed.keys().cloned().collect();
             let how = Up { services, recreate: Recreate::Never, ..Up::default() };
             self.compose_up(project, &how, news).await?;
-            for (other, dependency) in needed.iter().filter(|(_, needed)| needed.condition != Condition::Started) {
-                self.wait_for_service_condition(project, other, dependency.condition).await?;
-            }
+            self.wait_for_dependencies(project, service, &|_| true, news).await?;
         }
         Ok(())
     }
@@ -178,7 +177,7 @@ impl Engine {
         Ok(made)
     }
 
-    async fn copy_inline_files(&self, container: &str, files: &[InlineFile]) -> Result<()> {
+    pub(super) async fn copy_inline_files(&self, container: &str, files: &[InlineFile]) -> Result<()> {
         for file in files {
             let (engine, id, archive) = (self.clone(), container.to_owned(), to_tar_archive(file)?);
             run_blocking(move || {
@@ -209,13 +208,6 @@ impl Engine {
     /// Brings a service to the requested number of up-to-date containers. Returns whether any was recreated.
     async fn reconcile_compose_service(&self, project: &Project, key: &str, how: &Up, news: Tell<'_>) -> Result<bool> {
         let Some(service) = project.services.get(key) else { return Ok(false) };
-        if !how.is_only_made && !how.is_alone {
-            for (other, dependency) in &service.depends_on {
-                if dependency.condition != Condition::Started {
-                    self.wait_for_service_condition(project, other, dependency.condition).await?;
-                }
-            }
-        }
         let count = how.scale.get(key).copied().unwrap_or_else(|| desired_replica_count(service));
         let members = self.remove_surplus_project_containers(project, key, count, how.timeout, news).await?;
         let (mut started, mut is_renewed) = (Vec::new(), false);
@@ -227,15 +219,16 @@ impl Engine {
                 &containers_by_service(&members),
             )?;
             let files = collect_inline_secret_files(project, key)?;
-            let hash = self.compute_container_config_hash(&request, &files).await?;
-            request.body.config.labels.get_or_insert_default().insert(CONFIG_HASH.to_owned(), hash.clone());
+            let fingerprint = self.container_fingerprint(project, key, &request, &files).await?;
+            request.body.config.labels.get_or_insert_default().extend(fingerprint.labels());
             let is_present = |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
             let present = members.iter().find(is_present);
             let name = match present {
-                Some(member) if is_container_up_to_date(member, &hash, how.recreate) => {
+                Some(member) if is_container_up_to_date(member, &fingerprint, how) => {
                     if member.is_running() {
                         continue;
                     }
+                    self.copy_inline_files(&member.container.id, &files).await?;
                     member.name().to_owned()
                 }
                 member => {
@@ -354,7 +347,7 @@ impl Engine {
         let name = format!("{}_{}", names::short_id(&id), request.name.as_deref().unwrap_or(old.name()));
         run_blocking(move || engine.rename_container(&id, &name)).await?;
         if let Err(error) = self.create_with_inline_files(request, files).await {
-            if let Err(failure) = self.restore_replaced_container(old).await {
+            if let Err(failure) = self.restore_replaced_container(project, old).await {
                 tracing::warn!(
                     container = old.container.id,
                     error = chain_of(&failure),
@@ -367,7 +360,7 @@ impl Engine {
     }
 
     /// Restores a container's name, and starts it again if it was running.
-    async fn restore_replaced_container(&self, member: &Member) -> Result<()> {
+    async fn restore_replaced_container(&self, project: &Project, member: &Member) -> Result<()> {
         let (engine, id, name) = (self.clone(), member.container.id.clone(), member.name().to_owned());
         let was_running = member.is_running();
         run_blocking(move || {
@@ -377,7 +370,9 @@ impl Engine {
             }
             Ok(())
         })
-        .await
+        .await?;
+        let hooks = if was_running { post_start_hooks(project, &member.service) } else { &[] };
+        self.run_container_hooks(&member.container.id, "post_start", hooks).await
     }
 
     /// Stops and removes containers whose volumes are to stay.
@@ -394,99 +389,13 @@ impl Engine {
         }
         Ok(())
     }
-
-    /// Starts containers in dependency order, those of one service concurrently.
-    ///
-    /// # Errors
-    /// A container does not start, or a `post_start` hook fails.
-    pub async fn start_members(&self, project: &Project, members: &[&Member], news: Tell<'_>) -> Result<()> {
-        for group in group_containers_by_service(project, members) {
-            let start = group.into_iter().map(|member| {
-                let service = project.services.get(&member.service);
-                let hooks = service.map_or(&[][..], |service| service.post_start.as_slice());
-                self.start_project_container(member.name(), hooks, news)
-            });
-            try_join_all(start).await?;
-        }
-        Ok(())
-    }
-
-    async fn start_project_container(
-        &self,
-        name: &str,
-        hooks: &[skep_compose::model::Hook],
-        news: Tell<'_>,
-    ) -> Result<()> {
-        let (engine, started) = (self.clone(), name.to_owned());
-        for warning in run_blocking(move || engine.start_container(&started)).await? {
-            report_progress(news, "Warning", &format!("{name}: {warning}"), "");
-        }
-        report_progress(news, "Container", name, "Started");
-        let done = self.run_container_hooks(name, "post_start", hooks).await;
-        if done.is_err() {
-            // Otherwise the next command would assume that the hooks have run.
-            let (engine, failed) = (self.clone(), name.to_owned());
-            run_blocking(move || engine.stop_container(&failed, &skep_runtime::StopOptions::default())).await.ok();
-        }
-        done
-    }
-
-    /// Waits until every container of a service meets `condition`. [`Condition::Started`] waits for health if there is
-    /// a health check.
-    async fn wait_for_service_condition(&self, project: &Project, key: &str, condition: Condition) -> Result<()> {
-        let members = self.load_project_containers(project).await?;
-        let own = members.iter().filter(|member| member.service == key && !member.is_one_off);
-        try_join_all(own.map(|member| self.wait_for_container_condition(member, condition))).await?;
-        Ok(())
-    }
-
-    async fn wait_for_container_condition(&self, member: &Member, condition: Condition) -> Result<()> {
-        let name = member.name();
-        let failed = |words: String| Error::conflict(format!("dependency failed to start: container {name} {words}"));
-        if condition == Condition::Completed {
-            return match self.wait(&member.container.id, WaitCondition::NotRunning).await?.await? {
-                0 => Ok(()),
-                code => Err(failed(format!("didn't complete successfully: exit {code}"))),
-            };
-        }
-        loop {
-            let (engine, id) = (self.clone(), member.container.id.clone());
-            let state: State = blocking_read(move || Ok(engine.inspect_container(&id, false)?.state)).await?;
-            let health = state.health.as_ref().map(|health| health.status.as_str());
-            match (health, condition) {
-                (Some("healthy"), _) => return Ok(()),
-                (Some("unhealthy"), _) => return Err(failed("is unhealthy".to_owned())),
-                _ if !state.running && !state.restarting => {
-                    return Err(failed(format!("exited ({})", state.exit_code)));
-                }
-                (None | Some("none"), Condition::Healthy) => {
-                    return Err(failed("has no healthcheck configured".to_owned()));
-                }
-                (None | Some("none"), _) => return Ok(()),
-                _ => tokio::time::sleep(HEALTH_POLL_INTERVAL).await,
-            }
-        }
-    }
-
-    /// A hash that changes whenever the container must be recreated, including for a new image under the same name.
-    async fn compute_container_config_hash(&self, request: &CreateContainer, files: &[InlineFile]) -> Result<String> {
-        let (engine, name) = (self.clone(), request.body.config.image.clone());
-        let image = blocking_read(move || engine.inspect_image(&name, &PlatformChoice::default())).await?;
-        let contents: Vec<(&str, &str)> = files.iter().map(|file| (file.path.as_str(), file.text.as_str())).collect();
-        let mut body = request.body.clone();
-        // The skep version, the dependencies and the files' location do not require recreating.
-        let unrelated = [VERSION, DEPENDS_ON, WORKING_DIRECTORY, CONFIG_FILES];
-        body.config.labels.get_or_insert_default().retain(|label, _| !unrelated.contains(&label.as_str()));
-        let all = serde_json::json!([request.name, body, image.id, contents]);
-        Ok(Digest::of(all.to_string().as_bytes()).hex())
-    }
 }
 
-fn is_container_up_to_date(member: &Member, hash: &str, recreate: Recreate) -> bool {
-    match recreate {
-        Recreate::Always => false,
+fn is_container_up_to_date(member: &Member, fingerprint: &Fingerprint, options: &Up) -> bool {
+    match options.recreate {
         Recreate::Never => true,
-        Recreate::Changed => member.container.labels.get(CONFIG_HASH).is_some_and(|known| known == hash),
+        Recreate::Always if options.services.is_empty() || options.services.contains(&member.service) => false,
+        Recreate::Always | Recreate::Changed => fingerprint.matches(member),
     }
 }
 
@@ -535,7 +444,7 @@ fn inherit_anonymous_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str,
 }
 
 /// The secrets and configs of a service that are not host files and must be copied in.
-fn collect_inline_secret_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
+pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
     let Some(service) = project.services.get(key) else { return Ok(Vec::new()) };
     let mut files = Vec::new();
     for (section, asked, blobs, directory) in [

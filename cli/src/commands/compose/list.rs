@@ -27,7 +27,7 @@ const NONE: &str = "<none>";
 
 /// `compose ps`
 pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &ListFlags) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.named, false)?;
+    let project = project::load_to_inspect(node, flags, &args.named)?;
     let now = Timestamp::now();
     let mut members = list_service_containers(node, &project, &args.named)?;
     members.retain(|member| args.all || member.is_running() && !member.is_one_off);
@@ -114,7 +114,7 @@ fn project_row(name: &str, containers: &[&Summary]) -> Value {
 
 /// `compose images`
 pub(super) fn list_project_images(node: &Node, flags: &ProjectFlags, args: &Images) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.services, false)?;
+    let project = project::load_to_inspect(node, flags, &args.services)?;
     let now = (args.format.as_deref() != Some("json")).then(Timestamp::now);
     let (mut rows, mut ids) = (Vec::new(), BTreeSet::new());
     for member in list_service_containers(node, &project, &args.services)? {
@@ -171,7 +171,7 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
 
 /// `compose port`
 pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Port) -> Result<i32> {
-    let project = project::load_from_flags(flags, slice::from_ref(&args.service), false)?;
+    let project = project::load_to_inspect(node, flags, slice::from_ref(&args.service))?;
     let members = node.engine().list_project_containers(&project.name)?;
     let member = find_running_container(&members, &args.service, args.index)?;
     let Some(wanted) = args.port else {
@@ -190,7 +190,7 @@ pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Por
 
 /// `compose top`
 pub(super) fn print_project_processes(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
-    let project = project::load_from_flags(flags, services, false)?;
+    let project = project::load_to_inspect(node, flags, services)?;
     let mut all = Top::default();
     for member in list_service_containers(node, &project, services)?.iter().filter(|member| member.is_running()) {
         let Top { titles, processes } = node.engine().top_container(&member.container.id, &[])?;

@@ -12,7 +12,7 @@ use std::{iter, slice};
 use anyhow::{Context, Result, anyhow, bail};
 use skep_compose::Project;
 use skep_compose::model::Service;
-use skep_engine::compose::{Down, Member, ProgressEvent, service_image_name};
+use skep_engine::compose::{Down, Member, ProgressEvent, service_config_hash, service_image_name};
 use skep_engine::containers::RemoveContainer;
 
 use crate::args::compose::{
@@ -33,7 +33,7 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
     let flags = &args.project;
     match args.command {
         Command::Build(args) => {
-            images::build_project_images(node, &project::load_from_flags(flags, &args.services, false)?, &args)
+            images::build_project_images(node, &project::load_definitions(flags, &args.services, false)?, &args)
         }
         Command::Config(args) => print_resolved_config(flags, &args),
         Command::Cp(args) => copy_service_files(node, flags, &args),
@@ -43,17 +43,17 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
         }
         Command::Version(args) => super::version::run_compose_version(&args),
         Command::Down(args) => tear_down_project(node, flags, &args),
-        Command::Exec(args) => run::exec_in_service(node, &project::load_from_flags(flags, &[], false)?, args),
+        Command::Exec(args) => run::exec_in_service(node, &project::load_to_inspect(node, flags, &[])?, args),
         Command::Images(args) => list::list_project_images(node, flags, &args),
         Command::Kill(args) => kill_services(node, flags, &args),
         Command::Logs(args) => {
-            logs::print_project_logs(node, &project::load_from_flags(flags, &args.services, false)?, &args)
+            logs::print_project_logs(node, &project::load_to_inspect(node, flags, &args.services)?, &args)
         }
         Command::Ls(args) => list::list_projects(node, &args),
         Command::Port(args) => list::print_published_port(node, flags, &args),
         Command::Ps(args) => list::list_project_containers(node, flags, &args),
         Command::Pull(args) => {
-            images::pull_project_images(node, &project::load_from_flags(flags, &args.services, false)?, &args)
+            images::pull_project_images(node, &project::load_definitions(flags, &args.services, false)?, &args)
         }
         Command::Push(args) => push_service_images(node, flags, &args),
         Command::Restart(args) => stop_or_restart_services(node, flags, &args, true),
@@ -99,8 +99,16 @@ fn find_running_container<'a>(members: &'a [Member], service: &str, index: Optio
 
 /// `compose config`
 fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
+    if let Some(list) = &args.hash {
+        let names: Vec<String> = list.split(',').filter(|_| list != "*").map(str::to_owned).collect();
+        let project = project::load_from_flags(flags, &names, args.no_interpolate)?;
+        for key in project.services.keys().filter(|key| names.is_empty() || names.contains(key)) {
+            output::print_line(format!("{key} {}", service_config_hash(&project, key)?))?;
+        }
+        return Ok(0);
+    }
     if (args.services || args.images) && !args.quiet {
-        let project = project::load_from_flags(flags, &args.named, args.no_interpolate)?;
+        let project = project::load_definitions(flags, &args.named, args.no_interpolate)?;
         let shown = |name: &&str| if args.services { (*name).to_owned() } else { service_image_name(&project, name) };
         project.services_in_dependency_order().iter().map(shown).try_for_each(output::print_line)?;
         return Ok(0);
@@ -117,7 +125,7 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
     // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
-    let project = project::load_from_flags(&flags, &[], false)?;
+    let project = project::load_to_manage(node, &flags, &[])?;
     let is_removed = |service: &Service| match args.rmi.as_deref() {
         Some("local") => service.image.is_none(),
         which => which.is_some(),
@@ -135,10 +143,12 @@ fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Res
 
 /// `compose stop` and `compose restart`
 fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, starts: bool) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.services, false)?;
+    let project = project::load_to_manage(node, flags, &args.services)?;
     let services = if starts { project.with_restarted_dependents(&args.services) } else { args.services.clone() };
     let members = list_service_containers(node, &project, &services)?;
-    let chosen: Vec<&Member> = members.iter().filter(|member| !member.is_one_off).collect();
+    // A restart does not revive an orphan, or a service whose profile is not enabled.
+    let is_dormant = |member: &Member| member.has_ended() && !project.services.contains_key(&member.service);
+    let chosen: Vec<&Member> = members.iter().filter(|member| !member.is_one_off && !is_dormant(member)).collect();
     context::block_on(async {
         node.engine().stop_members(&project, &chosen, args.timeout, &print_progress).await?;
         if starts {
@@ -150,7 +160,7 @@ fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, star
 
 /// `compose start`
 fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
-    let project = project::load_from_flags(flags, services, false)?;
+    let project = project::load_to_manage(node, flags, services)?;
     let members = list_service_containers(node, &project, services)?;
     let is_own = |member: &&Member| !member.is_one_off && project.services.contains_key(&member.service);
     let own: Vec<&Member> = members.iter().filter(is_own).collect();
@@ -158,14 +168,17 @@ fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Res
     if let Some(service) = services.iter().find(|service| !own.iter().any(|member| member.service == **service)) {
         bail!("service {service:?} has no container to start: see `skep compose up`");
     }
-    let stopped: Vec<&Member> = own.into_iter().filter(|member| !member.is_running()).collect();
-    context::block_on(async { Ok(node.engine().start_members(&project, &stopped, &print_progress).await?) })?;
+    if project.services.is_empty() {
+        bail!("project {:?} has no container to start: see `skep compose up`", project.name);
+    }
+    let selected = project.select_services(services, true)?;
+    context::block_on(async { Ok(node.engine().compose_start(&project, &selected, &print_progress).await?) })?;
     Ok(0)
 }
 
 /// `compose kill`
 fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.services, false)?;
+    let project = project::load_to_manage(node, flags, &args.services)?;
     let members = list_service_containers(node, &project, &args.services)?;
     let is_own = |member: &Member| args.remove_orphans || project.services.contains_key(&member.service);
     let chosen: Vec<&Member> = members.iter().filter(|member| !member.has_ended() && is_own(member)).collect();
@@ -179,7 +192,7 @@ fn kill_services(node: &Node, flags: &ProjectFlags, args: &Kill) -> Result<i32> 
 
 /// `compose rm`
 fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.services, false)?;
+    let project = project::load_to_manage(node, flags, &args.services)?;
     let own = || -> Result<Vec<Member>> {
         let mut members = list_service_containers(node, &project, &args.services)?;
         members.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
@@ -215,7 +228,7 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
 fn copy_service_files(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<i32> {
     let way = copy::parse_copy_direction(&args.source, &args.destination)?;
     let (Direction::Out { from: service, .. } | Direction::In { to: service, .. }) = &way;
-    let project = project::load_from_flags(flags, slice::from_ref(service), false)?;
+    let project = project::load_to_inspect(node, flags, slice::from_ref(service))?;
     let mut members = list_service_containers(node, &project, slice::from_ref(service))?;
     members.retain(|member| !member.is_one_off && args.index.is_none_or(|index| member.number == index));
     match &way {
@@ -238,7 +251,7 @@ fn copy_service_files(node: &Node, flags: &ProjectFlags, args: &Copy) -> Result<
 
 /// `compose push`: pushes the images of services that have both `build` and `image`.
 fn push_service_images(node: &Node, flags: &ProjectFlags, args: &Push) -> Result<i32> {
-    let project = project::load_from_flags(flags, &args.services, false)?;
+    let project = project::load_definitions(flags, &args.services, false)?;
     for key in project.select_services(&args.services, args.include_deps).map_err(|error| anyhow!(error))? {
         let Some(Service { image: Some(name), build: Some(build), .. }) = project.services.get(key) else {
             eprintln!(" {key}  Skipped");
@@ -247,6 +260,7 @@ fn push_service_images(node: &Node, flags: &ProjectFlags, args: &Push) -> Result
         for image in iter::once(name).chain(&build.tags) {
             let asked = OfImage {
                 all_tags: false,
+                to_host: false,
                 content_trust: ContentTrust { disable_content_trust: None },
                 platform: None,
                 quiet: args.quiet,

@@ -1,12 +1,14 @@
 //! Locates and loads the Compose project for `compose` and `stack` commands: its files, variables and name.
 
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, bail};
-use skep_compose::{Config, Environment, Loaded, Project, Request, is_valid_project_name, load, load_env_files};
+use anyhow::{Context, Result, bail};
+use skep_compose::{Config, Environment, Loaded, LocalProject, Project, is_valid_project_name};
+use skep_engine::compose::{CONFIG_FILES, Member, project_from_containers};
 
 use crate::args::compose::ProjectFlags;
+use crate::args::stack::FileFlags;
+use crate::context::Node;
 
 /// Default Compose file names, in order of precedence.
 const DEFAULT_FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -15,77 +17,144 @@ const DEFAULT_FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-co
 const OVERRIDE_FILE_NAMES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 
-/// The file name that selects stdin.
-const STDIN: &str = "-";
-
-/// Options for loading a project.
-#[derive(Debug, Default)]
-pub(crate) struct LoadOptions<'a> {
-    pub(crate) files: Vec<PathBuf>,
-    pub(crate) directory: Option<&'a str>,
-    pub(crate) name: Option<String>,
-    pub(crate) env_files: &'a [String],
-    pub(crate) profiles: &'a [String],
-    /// Services to enable regardless of their profiles.
-    pub(crate) services: Vec<String>,
-    pub(crate) is_raw: bool,
-    /// The caller's variables.
-    pub(crate) environment: Environment,
-}
-
-/// Loads the project that the flags of `compose` select.
+/// Loads the project that the flags of `compose` select, to create containers of `services` or of all.
 ///
 /// # Errors
 /// No Compose file is found, or one is invalid.
-pub(crate) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
-    let project = with_options_from_flags(flags, services, is_raw, load_project)?;
+pub(super) fn load_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
+    accept(locate_project(flags, services, is_raw)?.load_selected()?)
+}
+
+/// Loads the project for a command that creates no container, and so needs no `env_file`.
+///
+/// # Errors
+/// As [`load_from_flags`].
+pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Project> {
+    accept(locate_project(flags, services, is_raw)?.load_without_service_files()?)
+}
+
+/// Loads the project for a command that starts, stops or removes existing containers. With a project name and without `--file`, their
+/// labels can replace the files.
+///
+/// # Errors
+/// As [`load_from_flags`].
+pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
+    if flags.file.is_empty() {
+        load_to_inspect(node, flags, services)
+    } else {
+        load_definitions(flags, services, false)
+    }
+}
+
+/// Loads the project for a command that only has to find containers. With a project name, their labels can replace the files.
+///
+/// # Errors
+/// As [`load_from_flags`].
+pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
+    let mut local = LocalProject::default();
+    local.services = services.to_vec();
+    let loaded = apply_flags(&mut local, flags).and_then(|()| Ok(local.load_without_service_files()?));
+    let Some(name) = explicit_name(flags, &local.environment) else { return accept(loaded?) };
+    check_project_name(&name)?;
+    let members = node.engine().list_project_containers(&name)?;
+    let is_selected_by_name = flags.project_name.is_some() && flags.file.is_empty();
+    match loaded {
+        Ok(Loaded { project, .. })
+            if is_selected_by_name && members.iter().any(|it| is_from_other_files(it, &project)) =>
+        {
+            let mut found = project_from_containers(&name, &members)?;
+            // What the file declares as external is still not removed.
+            (found.networks, found.volumes) = (project.networks, project.volumes);
+            Ok(found)
+        }
+        Ok(loaded) => accept(loaded),
+        Err(error) => {
+            if !local.files.is_empty() || error.is::<skep_compose::Error>() {
+                print_warnings(&[format!("{error}; using the labels of the containers of project {name} instead")]);
+            } else if members.is_empty() {
+                print_warnings(&[format!("project {name} has no containers")]);
+            }
+            Ok(project_from_containers(&name, &members)?)
+        }
+    }
+}
+
+/// Whether the project's files neither define the container's service nor have created the container.
+fn is_from_other_files(member: &Member, project: &Project) -> bool {
+    let files = member.container.labels.get(CONFIG_FILES).into_iter().flat_map(|files| files.split(','));
+    !project.services.contains_key(&member.service)
+        && !project.inactive.contains_key(&member.service)
+        && !files.map(Path::new).eq(&project.files)
+}
+
+fn accept(Loaded { project, warnings }: Loaded) -> Result<Project> {
+    print_warnings(&warnings);
     check_project_name(&project.name)?;
     Ok(project)
 }
 
-/// The same project as one document.
+/// The project as one document.
 ///
 /// # Errors
 /// As [`load_from_flags`].
-pub(crate) fn config_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Config> {
-    with_options_from_flags(flags, services, is_raw, |options| {
-        options.name.as_deref().map(check_project_name).transpose()?;
-        load_config(options, Config::for_compose)
-    })
+pub(super) fn config_from_flags(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<Config> {
+    let local = locate_project(flags, services, is_raw)?;
+    local.name.as_deref().map(check_project_name).transpose()?;
+    Ok(local.load_config(Config::for_compose).inspect(|config| print_warnings(config.warnings()))?)
 }
 
-fn with_options_from_flags<T>(
-    flags: &ProjectFlags,
-    services: &[String],
-    is_raw: bool,
-    load: impl FnOnce(LoadOptions<'_>) -> Result<T>,
-) -> Result<T> {
-    let mut environment = process_environment();
-    let env_files = flag_or_env_list(&flags.env_file, &environment, "COMPOSE_ENV_FILES", ",");
-    let given = flags.project_directory.as_deref();
-    let complete_beside = |files: &[PathBuf], environment: &mut Environment| -> Result<()> {
-        let (directory, env_files) = (resolve_project_directory(files, given)?, to_absolute_paths(&env_files)?);
-        load_env_files(environment, &directory, &env_files, &read_file).map_err(|error| anyhow!(error))
-    };
+/// Loads the stack that the files describe, and prints its warnings to stderr.
+///
+/// # Errors
+/// No Compose file is named, or one is invalid.
+pub(crate) fn load_stack(flags: &FileFlags, name: &str) -> Result<Project> {
+    let Loaded { project, warnings } = locate_stack(flags, Some(name))?.load()?;
+    print_warnings(&warnings);
+    Ok(project)
+}
+
+/// The same stack as one document.
+///
+/// # Errors
+/// As [`load_stack`].
+pub(crate) fn stack_config(flags: &FileFlags, is_raw: bool) -> Result<Config> {
+    let mut local = locate_stack(flags, None)?;
+    local.is_raw = is_raw;
+    Ok(local.load_config(Config::for_stack).inspect(|config| print_warnings(config.warnings()))?)
+}
+
+fn locate_stack(flags: &FileFlags, name: Option<&str>) -> Result<LocalProject> {
+    Ok(LocalProject::for_stack(name, &flags.compose_file, &flags.env_file, &flags.profile, process_environment())?)
+}
+
+fn locate_project(flags: &ProjectFlags, services: &[String], is_raw: bool) -> Result<LocalProject> {
+    let mut local = LocalProject::default();
+    (local.services, local.is_raw) = (services.to_vec(), is_raw);
+    apply_flags(&mut local, flags)?;
+    Ok(local)
+}
+
+/// Finds the files, variables and name. After a failure, `local` has those that were found.
+fn apply_flags(local: &mut LocalProject, flags: &ProjectFlags) -> Result<()> {
+    local.environment = process_environment();
+    local.profiles.clone_from(&flags.profile);
+    local.directory = flags.project_directory.as_ref().map(PathBuf::from);
+    local.env_files = names_to_paths(&flag_or_env_list(&flags.env_file, &local.environment, "COMPOSE_ENV_FILES", ","));
+    local.files = names_to_paths(&flags.file);
     // An env file can name the Compose files, and their directory can hold another env file.
-    complete_beside(&names_to_paths(&flags.file), &mut environment)?;
-    let separator = non_empty_variable(&environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
-    let files = match names_to_paths(&flag_or_env_list(&flags.file, &environment, "COMPOSE_FILE", &separator)) {
-        files if files.is_empty() => find_default_files()?,
-        files => files,
-    };
-    complete_beside(&files, &mut environment)?;
-    let name = flags.project_name.clone().or_else(|| non_empty_variable(&environment, "COMPOSE_PROJECT_NAME"));
-    load(LoadOptions {
-        files,
-        directory: given,
-        name,
-        env_files: &env_files,
-        profiles: &flags.profile,
-        services: services.to_vec(),
-        is_raw,
-        environment,
-    })
+    local.read_env_files()?;
+    let separator = non_empty_variable(&local.environment, "COMPOSE_PATH_SEPARATOR").unwrap_or_else(|| ":".to_owned());
+    local.files = names_to_paths(&flag_or_env_list(&flags.file, &local.environment, "COMPOSE_FILE", &separator));
+    if local.files.is_empty() {
+        local.files = find_default_files()?;
+    }
+    local.read_env_files()?;
+    local.name = explicit_name(flags, &local.environment);
+    Ok(())
+}
+
+fn explicit_name(flags: &ProjectFlags, environment: &Environment) -> Option<String> {
+    flags.project_name.clone().or_else(|| non_empty_variable(environment, "COMPOSE_PROJECT_NAME"))
 }
 
 fn check_project_name(name: &str) -> Result<()> {
@@ -99,7 +168,7 @@ fn check_project_name(name: &str) -> Result<()> {
 }
 
 /// The variables of this process.
-pub(crate) fn process_environment() -> Environment {
+fn process_environment() -> Environment {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
@@ -119,80 +188,8 @@ fn flag_or_env_list(given: &[String], environment: &Environment, name: &str, sep
 }
 
 /// Names of files as paths.
-pub(crate) fn names_to_paths(names: &[String]) -> Vec<PathBuf> {
+fn names_to_paths(names: &[String]) -> Vec<PathBuf> {
     names.iter().map(PathBuf::from).collect()
-}
-
-fn to_absolute_paths(names: &[String]) -> Result<Vec<PathBuf>> {
-    Ok(names.iter().map(std::path::absolute).collect::<io::Result<_>>()?)
-}
-
-fn read_file(path: &Path) -> io::Result<String> {
-    Ok(skep_compose::decode(&std::fs::read(path)?))
-}
-
-/// The project directory: the one given, or else that of the first file.
-fn resolve_project_directory(files: &[PathBuf], given: Option<&str>) -> Result<PathBuf> {
-    let beside = files.first().filter(|file| *file != Path::new(STDIN)).and_then(|file| file.parent());
-    let directory = given.map(Path::new).or(beside).filter(|directory| !directory.as_os_str().is_empty());
-    let directory =
-        std::path::absolute(directory.unwrap_or(Path::new("."))).context("cannot determine the working directory")?;
-    // The project is named after its directory, so `..` must be resolved.
-    Ok(match directory.file_name() {
-        Some(_) => directory,
-        None => std::fs::canonicalize(&directory).unwrap_or(directory),
-    })
-}
-
-/// Loads a project, and prints its warnings to stderr.
-///
-/// # Errors
-/// As [`load_from_flags`].
-pub(crate) fn load_project(options: LoadOptions<'_>) -> Result<Project> {
-    let Loaded { mut project, warnings } = with_request(options, load)?;
-    // `compose ls` may run in another directory.
-    for file in project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
-        *file = std::path::absolute(&*file)?;
-    }
-    print_warnings(&warnings);
-    Ok(project)
-}
-
-/// Loads a project as one document, and prints its warnings to stderr.
-///
-/// # Errors
-/// As [`load_from_flags`].
-pub(crate) fn load_config(
-    options: LoadOptions<'_>,
-    load: fn(&Request<'_>) -> skep_compose::Result<Config>,
-) -> Result<Config> {
-    with_request(options, load).inspect(|config| print_warnings(config.warnings()))
-}
-
-fn with_request<T>(options: LoadOptions<'_>, load: fn(&Request<'_>) -> skep_compose::Result<T>) -> Result<T> {
-    let directory = resolve_project_directory(&options.files, options.directory)?;
-    let files = options.files;
-    // It can be read once only.
-    let mut input = Vec::new();
-    if files.iter().any(|file| file == Path::new(STDIN)) {
-        std::io::stdin().read_to_end(&mut input).context("cannot read the standard input")?;
-    }
-    let read = |path: &Path| match path == Path::new(STDIN) {
-        true => Ok(skep_compose::decode(&input)),
-        false => read_file(path),
-    };
-    let request = Request {
-        files,
-        directory,
-        name: options.name,
-        environment: options.environment,
-        env_files: to_absolute_paths(options.env_files)?,
-        profiles: options.profiles.to_vec(),
-        services: options.services,
-        is_raw: options.is_raw,
-        read: &read,
-    };
-    load(&request).map_err(|error| anyhow!(error))
 }
 
 /// Finds the default Compose files in the working directory or the nearest ancestor that has one.

@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 
 use anyhow::{Error, Result, anyhow, bail};
 use skep_common::mount_point::same_place;
-use skep_common::names;
+use skep_common::{names, shell_words};
 use skep_compose::Project;
 use skep_engine::containers::CreateContainer;
 use skep_engine::containers::mounts::{format_as_bind_string, to_docker};
@@ -72,8 +72,15 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
     })?;
     print_warnings(&made.warnings);
     let (runtime, leases) = (node.runtime()?, node.engine().container_address_leases(&made.id)?);
+    let engine = node.engine();
+    let run_hooks = || {
+        context::block_on_current_thread(async {
+            Ok(engine.run_one_off_hooks(project, &service, &made.id, &print_progress).await?)
+        })
+    };
     if args.detach {
         print_warnings(&runtime.start(&made.id)?);
+        run_hooks()?;
         output::print_line(&made.id)?;
         return Ok(0);
     }
@@ -82,13 +89,17 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
         .start_attached(&made.id, streams)
         .map_err(|error| failure::to_run_command_failure("compose run", &error.into()))?;
     let options = terminal::Options { detach_keys: None, forward: Forward::Always };
-    match terminal::relay_session(session, signals, &options)? {
-        End::Exited(code) => {
-            if args.rm {
-                release_swarm_leases(node, &leases)?;
-            }
-            Ok(code)
-        }
+    // A hook may wait for the command, which may wait for its input or output.
+    let (end, hooks) = std::thread::scope(|scope| {
+        let hooks = scope.spawn(run_hooks);
+        (terminal::relay_session(session, signals, &options), hooks.join())
+    });
+    if args.rm && matches!(end, Ok(End::Exited(_))) {
+        release_swarm_leases(node, &leases)?;
+    }
+    hooks.map_err(|_| anyhow!("the post_start hooks were interrupted"))??;
+    match end? {
+        End::Exited(code) => Ok(code),
         End::Left => Ok(0),
         End::Signalled(signal) => Ok(128 + signal),
     }
@@ -103,7 +114,7 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
         config.cmd = Some(args.words.iter().skip(1).cloned().collect());
     }
     if let Some(entrypoint) = &args.entrypoint {
-        config.entrypoint = Some(entrypoint.split_whitespace().map(str::to_owned).collect());
+        config.entrypoint = Some(shell_words::split(entrypoint).map_err(|error| anyhow!("--entrypoint: {error}"))?);
     }
     let given =
         env::merge_env_files_and_flags(&args.environment.env_file, &args.environment.env).map_err(Error::msg)?;

@@ -1,0 +1,126 @@
+//! Decides whether a container still matches its service, by hashes in its labels.
+
+use serde_json::{Value, json};
+use skep_compose::Project;
+use skep_image::Digest;
+
+use super::request::{self, ContainerInstance, ContainerRef};
+use super::up::{InlineFile, collect_inline_secret_files};
+use super::{CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INSTANCE_HASH, Member, VERSION, WORKING_DIRECTORY};
+use crate::ErrorKind;
+use crate::blocking::blocking_read;
+use crate::containers::CreateContainer;
+use crate::docker::create::CreateRequest;
+use crate::engine::Engine;
+use crate::error::Result;
+use crate::images::PlatformChoice;
+
+/// Everything whose change requires a new container.
+pub(super) struct Fingerprint {
+    /// See [`service_config_hash`].
+    service: String,
+    /// Covers the IDs of the images and containers that this container uses.
+    instance: String,
+    /// The only hash that skep 0.2.0 stored. An upgrade must not recreate its containers.
+    legacy: String,
+    networks: Vec<String>,
+}
+
+impl Fingerprint {
+    pub(super) fn labels(&self) -> [(String, String); 2] {
+        [(CONFIG_HASH.to_owned(), self.service.clone()), (INSTANCE_HASH.to_owned(), self.instance.clone())]
+    }
+
+    pub(super) fn matches(&self, member: &Member) -> bool {
+        let has = |label: &str, hash: &String| member.container.labels.get(label) == Some(hash);
+        let connected = &member.container.network_settings.networks;
+        (has(CONFIG_HASH, &self.legacy) || (has(CONFIG_HASH, &self.service) && has(INSTANCE_HASH, &self.instance)))
+            && self.networks.iter().all(|network| connected.names().any(|name| name == network))
+    }
+}
+
+/// The hash of a service's definition, which its containers have in the label `com.docker.compose.config-hash`. It does not depend
+/// on the host's images or containers, or on the number of replicas.
+///
+/// # Errors
+/// [`ErrorKind::BadArgument`] if a secret or config of the service has no content.
+pub fn service_config_hash(project: &Project, key: &str) -> Result<String> {
+    let by_name = |key: &String| (key.clone(), vec![ContainerRef { id: key.clone(), name: key.clone() }]);
+    let others = project.services.keys().map(by_name).collect();
+    let request = request::to_create_container(project, key, ContainerInstance::Number(1), &others)?;
+    let files = collect_inline_secret_files(project, key)?;
+    let files: Vec<_> = files.iter().map(|file| (&file.path, &file.text, file.mode, file.owner)).collect();
+    let hooks = project.services.get(key).map(|service| (&service.post_start, &service.pre_stop));
+    Ok(hash_json(&json!([request.name, request.platform, hashed_body(&request), files, hooks])))
+}
+
+pub(super) fn hash_json(value: &Value) -> String {
+    Digest::of(value.to_string().as_bytes()).hex()
+}
+
+/// The skep version, the dependencies and the files' location do not require recreating.
+fn hashed_body(request: &CreateContainer) -> CreateRequest {
+    let (mut body, unrelated) = (request.body.clone(), [VERSION, DEPENDS_ON, WORKING_DIRECTORY, CONFIG_FILES]);
+    body.config.labels.get_or_insert_default().retain(|label, _| !unrelated.contains(&label.as_str()));
+    body
+}
+
+impl Engine {
+    pub(super) async fn container_fingerprint(
+        &self,
+        project: &Project,
+        key: &str,
+        request: &CreateContainer,
+        files: &[InlineFile],
+    ) -> Result<Fingerprint> {
+        let image_id = |name: &str| {
+            let (engine, name) = (self.clone(), name.to_owned());
+            blocking_read(move || Ok(engine.inspect_image(&name, &PlatformChoice::default())?.id))
+        };
+        let image = image_id(&request.body.config.image).await?;
+        let contents: Vec<_> = files.iter().map(|file| (&file.path, &file.text)).collect();
+        let legacy = hash_json(&json!([request.name, hashed_body(request), image, contents]));
+        let mut mounted_images = Vec::new();
+        for mount in project.services.get(key).map_or(&[][..], |service| &service.volumes) {
+            let Some(source) = mount.source.as_ref().filter(|_| mount.r#type == "image") else { continue };
+            match image_id(source).await {
+                // Creating the container reports it.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                id => mounted_images.push(id?),
+            }
+        }
+        let endpoints = request.body.networking_config.iter().flat_map(|config| &config.endpoints_config);
+        Ok(Fingerprint {
+            service: service_config_hash(project, key)?,
+            instance: hash_json(&json!([legacy, mounted_images])),
+            networks: endpoints.flat_map(|endpoints| endpoints.names()).map(str::to_owned).collect(),
+            legacy,
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::compose::fixture::project;
+
+    #[test]
+    fn the_hash_changes_only_with_what_a_container_is_made_of() {
+        let hash = |file: &str, keys: &str| {
+            let text = format!(
+                "services:\n  db: {{image: a}}\n  web: {{image: a, configs: [{{source: c, {file}}}], {keys}}}\nconfigs: {{c: {{content: a}}}}"
+            );
+            service_config_hash(&project(&text), "web").unwrap()
+        };
+        for keys in ["scale: 3", "deploy: {replicas: 2}", "depends_on: [db]", "pull_policy: always", "build: ."] {
+            assert_eq!(hash("", keys), hash("", ""), "{keys}");
+        }
+        for keys in ["user: a", "post_start: [{command: a}]", "platform: linux/arm64", "pid: 'service:db'"] {
+            assert_ne!(hash("", keys), hash("", ""), "{keys}");
+        }
+        for file in ["mode: 0400", "uid: '7'", "gid: '7'"] {
+            assert_ne!(hash(file, ""), hash("", ""), "{file}");
+        }
+    }
+}

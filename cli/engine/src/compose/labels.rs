@@ -1,0 +1,84 @@
+//! Reconstructs a project from the labels of its containers, for commands that run without its files. No I/O.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+use skep_compose::{Environment, Project, Request};
+
+use super::shared::invalid_project_error;
+use super::{DEPENDS_ON, Member};
+use crate::error::Result;
+
+/// A project with the services, images and dependencies of these containers. It cannot be used to create containers.
+///
+/// # Errors
+/// [`crate::ErrorKind::BadArgument`] if a label has an invalid service name.
+pub fn project_from_containers(name: &str, members: &[Member]) -> Result<Project> {
+    // The labels may be damaged, or come from versions of the file whose dependencies form a cycle together.
+    load(name, members, true).or_else(|_| load(name, members, false)).map_err(invalid_project_error)
+}
+
+fn load(name: &str, members: &[Member], with_dependencies: bool) -> skep_compose::Result<Project> {
+    let mut oldest_first: Vec<&Member> = members.iter().filter(|member| !member.service.is_empty()).collect();
+    oldest_first.sort_by_key(|member| (!member.is_one_off, member.container.created));
+    let newest: BTreeMap<&str, &Member> = oldest_first.into_iter().map(|it| (it.service.as_str(), it)).collect();
+    let service = |(key, member): (&&str, &&Member)| {
+        let label = member.container.labels.get(DEPENDS_ON).filter(|_| with_dependencies);
+        let dependencies = label.into_iter().flat_map(|label| label.split(',')).map(parse_dependency);
+        let depends_on: Map<_, _> = dependencies.filter(|(other, _)| newest.contains_key(other.as_str())).collect();
+        let image = &member.container.image;
+        // `down --rmi local` removes the images that the file did not name.
+        let source = if *image == format!("{name}-{key}") { "build" } else { "image" };
+        ((*key).to_owned(), json!({source: image, "depends_on": depends_on}))
+    };
+    let document = json!({"services": newest.iter().map(service).collect::<Map<_, _>>()});
+    let file = std::path::Path::new("container labels");
+    let loaded = skep_compose::load(&Request {
+        files: vec![file.to_owned()],
+        directory: "/".into(),
+        name: Some(name.to_owned()),
+        environment: Environment::new(),
+        env_files: Vec::new(),
+        profiles: Vec::new(),
+        services: Vec::new(),
+        is_raw: true,
+        read: &|path| if path == file { Ok(format!("{document:#}")) } else { Err(std::io::ErrorKind::NotFound.into()) },
+    })?;
+    Ok(loaded.project)
+}
+
+/// Parses `SERVICE[:CONDITION[:RESTART]]`.
+fn parse_dependency(text: &str) -> (String, Value) {
+    let mut parts = text.split(':');
+    let (service, condition) = (parts.next().unwrap_or_default(), parts.next().unwrap_or("service_started"));
+    (service.to_owned(), json!({"condition": condition, "restart": parts.next() != Some("false")}))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::docker::container::Summary;
+
+    fn member(service: &str, depends_on: &str) -> Member {
+        let labels = [(DEPENDS_ON.to_owned(), depends_on.to_owned())].into();
+        let container = Summary { image: "shop-app".to_owned(), labels, ..Summary::default() };
+        Member { service: service.to_owned(), number: 1, is_one_off: false, container }
+    }
+
+    #[test]
+    fn labels_give_the_order_and_the_images() {
+        let members = [member("app", "db:service_healthy:true,removed:service_started:false"), member("db", "")];
+        let project = project_from_containers("shop", &members).unwrap();
+        assert_eq!(project.services_in_dependency_order(), ["db", "app"]);
+        assert_eq!(project.with_restarted_dependents(&["db".to_owned()]), ["db", "app"]);
+        assert_eq!(["app", "db"].map(|key| project.services[key].image.as_deref()), [None, Some("shop-app")]);
+    }
+
+    #[test]
+    fn unusable_dependencies_do_not_hide_the_services() {
+        for members in [&[member("a", "b"), member("b", "a")][..], &[member("a", "b:odd"), member("b", "")], &[]] {
+            assert_eq!(project_from_containers("shop", members).unwrap().services.len(), members.len());
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Recreates a project's networks whose definition has changed. Containers refer to a local network by name, so they only restart.
+
+use serde_json::json;
+use skep_compose::{Project, model};
+
+use super::fingerprint::hash_json;
+use super::needs::with_source_position;
+use super::shared::{to_network_request, with_labels};
+use super::{INSTANCE_HASH, Member, NETWORK, PROJECT, Recreate, Tell, Up, VERSION, drift, report_progress};
+use crate::ErrorKind;
+use crate::blocking::run_blocking;
+use crate::docker::network::{CreateRequest, Network};
+use crate::engine::Engine;
+use crate::error::{Result, chain_of};
+
+pub(super) fn network_create_request(project: &Project, key: &str, definition: &model::Network) -> CreateRequest {
+    let hash = hash_json(&json!(definition));
+    let labels = [(PROJECT, project.name.as_str()), (NETWORK, key), (VERSION, crate::VERSION), (INSTANCE_HASH, &hash)];
+    to_network_request(definition, with_labels(&definition.labels, labels), "bridge")
+}
+
+fn label<'a>(network: &'a Network, name: &str) -> Option<&'a str> {
+    network.labels.as_ref()?.get(name).map(String::as_str)
+}
+
+/// Whether the project created the network for this key, and no other host can use it.
+pub(super) fn may_recreate(project: &Project, key: &str, request: &CreateRequest, network: &Network) -> bool {
+    (label(network, PROJECT), label(network, NETWORK)) == (Some(&project.name), Some(key))
+        && network.scope == "local"
+        && request.driver != "overlay"
+}
+
+fn has_changed(request: &CreateRequest, network: &Network) -> bool {
+    match label(network, INSTANCE_HASH) {
+        Some(hash) => {
+            request.labels.as_ref().and_then(|labels| labels.get(INSTANCE_HASH)).is_none_or(|new| new != hash)
+        }
+        None => drift::network_drift_warning(request, network, "").is_some(),
+    }
+}
+
+impl Engine {
+    /// The local network with exactly this name.
+    pub(super) fn find_local_network(&self, name: &str) -> Result<Option<Network>> {
+        match self.inspect_network_blocking(name) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            // A name may be the beginning of another network's ID.
+            network => Ok(network?.filter(|network| network.name == name)),
+        }
+    }
+
+    /// Leaves the containers of the recreated networks stopped. They all belong to `services`, which the caller starts.
+    pub(super) async fn recreate_changed_networks(
+        &self,
+        project: &Project,
+        services: &[&str],
+        options: &Up,
+        progress: Tell<'_>,
+    ) -> Result<()> {
+        let mut running = self.load_project_containers(project).await?;
+        running.retain(|member| !member.has_ended());
+        let mut stopped: Vec<&Member> = Vec::new();
+        for (key, definition) in &project.networks {
+            let is_user = |name: &&&str| project.services.get(**name).is_some_and(|it| it.networks.contains_key(key));
+            let mut users: Vec<String> = services.iter().filter(is_user).map(|name| (*name).to_owned()).collect();
+            if definition.external || users.is_empty() {
+                continue;
+            }
+            let (engine, name) = (self.clone(), definition.name.clone());
+            let Some(old) = run_blocking(move || engine.find_local_network(&name)).await? else { continue };
+            let request = network_create_request(project, key, definition);
+            if !may_recreate(project, key, &request, &old) || !has_changed(&request, &old) {
+                continue;
+            }
+            match connected_services(&old, &running, services, options) {
+                Ok(connected) => users.extend(connected),
+                Err(reason) => {
+                    let warning = format!("network {} differs from its file, and is kept: {reason}", old.name);
+                    report_progress(progress, "Warning", &warning, "");
+                    continue;
+                }
+            }
+            let users = project.with_restarted_dependents(&users);
+            let members: Vec<&Member> = running
+                .iter()
+                .filter(|it| is_selected(it, services) && users.contains(&it.service) && !stopped.contains(it))
+                .collect();
+            self.stop_members(project, &members, options.timeout, progress).await?;
+            stopped.extend(members);
+            if let Err(error) = self.replace_network(old, &request).await {
+                if let Err(failure) = self.start_members(project, &stopped, progress).await {
+                    report_progress(progress, "Warning", &chain_of(&failure), "");
+                }
+                return Err(with_source_position(project, &["networks", key], error));
+            }
+            report_progress(progress, "Network", &definition.name, "Recreated");
+        }
+        Ok(())
+    }
+
+    /// On failure, the old network is restored.
+    async fn replace_network(&self, old: Network, request: &CreateRequest) -> Result<()> {
+        self.remove_network(&old.id).await?;
+        let Err(error) = self.create_network(request).await else { return Ok(()) };
+        let previous = CreateRequest {
+            name: old.name,
+            driver: old.driver,
+            enable_ipv4: old.enable_ipv4,
+            enable_ipv6: Some(Some(old.enable_ipv6)),
+            ipam: Some(old.ipam),
+            internal: old.internal,
+            attachable: old.attachable,
+            options: old.options,
+            labels: old.labels,
+            ..CreateRequest::default()
+        };
+        match self.create_network(&previous).await {
+            Ok(_) => Err(error),
+            Err(failure) => Err(error.because(format!("the old network was not restored ({})", chain_of(&failure)))),
+        }
+    }
+}
+
+/// The services that run on a network, or the reason why this command may not stop its containers.
+fn connected_services(
+    network: &Network,
+    running: &[Member],
+    services: &[&str],
+    options: &Up,
+) -> std::result::Result<Vec<String>, String> {
+    if options.recreate == Recreate::Never {
+        return Err("`skep compose up` recreates it".to_owned());
+    }
+    let in_use = |name: &str| format!("container {name} uses it; stop that container and run `skep compose up`");
+    let mut connected = Vec::new();
+    for (id, container) in network.containers.iter().flat_map(|containers| containers.iter()) {
+        let owner = running.iter().find(|member| member.container.id == id).ok_or_else(|| in_use(&container.name))?;
+        let shared_mode = format!("container:{id}");
+        for member in running.iter().filter(|it| it.container.host_config.network_mode == shared_mode).chain([owner]) {
+            if !is_selected(member, services) {
+                return Err(in_use(member.name()));
+            }
+            connected.push(member.service.clone());
+        }
+    }
+    Ok(connected)
+}
+
+fn is_selected(member: &Member, services: &[&str]) -> bool {
+    !member.is_one_off && services.contains(&member.service.as_str())
+}

@@ -1,0 +1,184 @@
+//! Starts a project's containers: waits for the conditions of `depends_on`, and runs the `post_start` hooks.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use skep_compose::Project;
+use skep_compose::model::{Condition, Hook};
+use skep_runtime::StopOptions;
+
+use super::stop::group_containers_by_service;
+use super::up::collect_inline_secret_files;
+use super::{Member, Tell, report_progress};
+use crate::blocking::{blocking_read, run_blocking};
+use crate::docker::container::State;
+use crate::engine::Engine;
+use crate::error::{Error, Result, chain_of};
+use crate::streams::WaitCondition;
+
+/// How often a container's state is polled.
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A container's exit kills its hooks, and is recorded within this time.
+const EXIT_RECORD_DELAY: Duration = Duration::from_secs(3);
+
+pub(super) fn post_start_hooks<'a>(project: &'a Project, service: &str) -> &'a [Hook] {
+    project.services.get(service).map_or(&[], |service| &service.post_start)
+}
+
+impl Engine {
+    /// Starts containers again in dependency order, those of one service concurrently. A service waits for the conditions that have
+    /// `restart: true`, if the dependency is among `members`.
+    ///
+    /// # Errors
+    /// A container does not start, or a `post_start` hook or a dependency fails.
+    pub async fn start_members(&self, project: &Project, members: &[&Member], progress: Tell<'_>) -> Result<()> {
+        for group in group_containers_by_service(project, members) {
+            let Some(key) = group.first().map(|member| &member.service) else { continue };
+            let is_awaited = |other: &str| {
+                project.services.get(key).is_some_and(|service| skep_compose::restarts_with(service, other))
+                    && members.iter().any(|member| member.service == other)
+            };
+            self.wait_for_dependencies(project, key, &is_awaited, progress).await?;
+            self.start_replicas(project, &group, progress).await?;
+        }
+        Ok(())
+    }
+
+    /// `compose start`: starts the stopped containers of these services, which are in dependency order.
+    ///
+    /// # Errors
+    /// As [`Self::start_members`].
+    pub async fn compose_start(&self, project: &Project, services: &[&str], progress: Tell<'_>) -> Result<()> {
+        let members = self.load_project_containers(project).await?;
+        for key in services {
+            let stopped: Vec<&Member> =
+                members.iter().filter(|it| it.service == *key && !it.is_one_off && !it.is_running()).collect();
+            if stopped.is_empty() {
+                continue;
+            }
+            self.wait_for_dependencies(project, key, &|_| true, progress).await?;
+            let files = collect_inline_secret_files(project, key).unwrap_or_else(|error| {
+                report_progress(progress, "Warning", &format!("{key} keeps its secrets and configs: {error}"), "");
+                Vec::new()
+            });
+            for member in &stopped {
+                self.copy_inline_files(&member.container.id, &files).await?;
+            }
+            self.start_replicas(project, &stopped, progress).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the `post_start` hooks in a container of `compose run` that has just started. If its command ends before they do, their
+    /// failure is only a warning.
+    ///
+    /// # Errors
+    /// A hook fails. The container is then stopped.
+    pub async fn run_one_off_hooks(
+        &self,
+        project: &Project,
+        service: &str,
+        id: &str,
+        progress: Tell<'_>,
+    ) -> Result<()> {
+        let hooks = post_start_hooks(project, service);
+        let Err(error) = self.run_container_hooks(id, "post_start", hooks).await else { return Ok(()) };
+        let exit = async { self.wait(id, WaitCondition::NotRunning).await?.await };
+        if tokio::time::timeout(EXIT_RECORD_DELAY, exit).await.is_ok() {
+            let warning = format!("the command ended, and its hooks did not complete: {}", chain_of(&error));
+            report_progress(progress, "Warning", &warning, "");
+            return Ok(());
+        }
+        let (engine, id) = (self.clone(), id.to_owned());
+        run_blocking(move || engine.stop_container(&id, &StopOptions::default())).await.ok();
+        Err(error)
+    }
+
+    async fn start_replicas(&self, project: &Project, members: &[&Member], progress: Tell<'_>) -> Result<()> {
+        let start = members
+            .iter()
+            .map(|it| self.start_project_container(it.name(), post_start_hooks(project, &it.service), progress));
+        try_join_all(start).await.map(drop)
+    }
+
+    /// Waits for the conditions on those dependencies of a service that `is_awaited` selects.
+    pub(super) async fn wait_for_dependencies(
+        &self,
+        project: &Project,
+        key: &str,
+        is_awaited: &(dyn Fn(&str) -> bool + Sync),
+        progress: Tell<'_>,
+    ) -> Result<()> {
+        let Some(service) = project.services.get(key) else { return Ok(()) };
+        for (other, dependency) in &service.depends_on {
+            if dependency.condition == Condition::Started || !is_awaited(other) {
+                continue;
+            }
+            match self.wait_for_service_condition(project, other, dependency.condition).await {
+                Err(error) if !dependency.required => {
+                    report_progress(progress, "Warning", &format!("{key} starts without {other}: {error}"), "");
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn start_project_container(&self, name: &str, hooks: &[Hook], progress: Tell<'_>) -> Result<()> {
+        let (engine, started) = (self.clone(), name.to_owned());
+        for warning in run_blocking(move || engine.start_container(&started)).await? {
+            report_progress(progress, "Warning", &format!("{name}: {warning}"), "");
+        }
+        report_progress(progress, "Container", name, "Started");
+        let done = self.run_container_hooks(name, "post_start", hooks).await;
+        if done.is_err() {
+            // Otherwise the next command would assume that the hooks have run.
+            let (engine, failed) = (self.clone(), name.to_owned());
+            run_blocking(move || engine.stop_container(&failed, &StopOptions::default())).await.ok();
+        }
+        done
+    }
+
+    /// Waits until every container of a service meets `condition`. [`Condition::Started`] waits for health if there is
+    /// a health check.
+    pub(super) async fn wait_for_service_condition(
+        &self,
+        project: &Project,
+        key: &str,
+        condition: Condition,
+    ) -> Result<()> {
+        let members = self.load_project_containers(project).await?;
+        let own = members.iter().filter(|member| member.service == key && !member.is_one_off);
+        try_join_all(own.map(|member| self.wait_for_container_condition(member, condition))).await?;
+        Ok(())
+    }
+
+    async fn wait_for_container_condition(&self, member: &Member, condition: Condition) -> Result<()> {
+        let name = member.name();
+        let failed = |words: String| Error::conflict(format!("dependency failed to start: container {name} {words}"));
+        if condition == Condition::Completed {
+            return match self.wait(&member.container.id, WaitCondition::NotRunning).await?.await? {
+                0 => Ok(()),
+                code => Err(failed(format!("didn't complete successfully: exit {code}"))),
+            };
+        }
+        loop {
+            let (engine, id) = (self.clone(), member.container.id.clone());
+            let state: State = blocking_read(move || Ok(engine.inspect_container(&id, false)?.state)).await?;
+            let health = state.health.as_ref().map(|health| health.status.as_str());
+            match (health, condition) {
+                (Some("healthy"), _) => return Ok(()),
+                (Some("unhealthy"), _) => return Err(failed("is unhealthy".to_owned())),
+                _ if !state.running && !state.restarting => {
+                    return Err(failed(format!("exited ({})", state.exit_code)));
+                }
+                (None | Some("none"), Condition::Healthy) => {
+                    return Err(failed("has no healthcheck configured".to_owned()));
+                }
+                (None | Some("none"), _) => return Ok(()),
+                _ => tokio::time::sleep(HEALTH_POLL_INTERVAL).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! `skep compose` on existing containers: commands without files, the ways to start one, and what recreates one.
+
+use std::fs;
+
+use skep_tests::Lab;
+
+use super::Project;
+
+const IDLE: &str = "image: busybox, command: sleep 999, stop_signal: KILL";
+
+impl Project<'_> {
+    #[track_caller]
+    fn line(&self, line: &str) -> String {
+        self.run(&line.split(' ').collect::<Vec<_>>()).ok()
+    }
+
+    #[track_caller]
+    fn stderr(&self, line: &str, code: i32) -> String {
+        let finished = self.run(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(finished.code, code, "{finished}");
+        finished.stderr
+    }
+}
+
+#[test]
+fn a_project_is_managed_without_its_files() {
+    let lab = Lab::shared(1);
+    let text = format!(
+        "services:\n  app: {{{IDLE}, env_file: a.env, depends_on: [db]}}\n  db: {{{IDLE}, volumes: ['data:/data']}}\nvolumes: {{data: }}"
+    );
+    let project = Project::written(&lab, "fileless", &text);
+    project.file("a.env", "A=1");
+    project.line("compose up -d");
+    fs::remove_file(project.directory.join("a.env")).unwrap();
+    let commands =
+        ["ps", "logs app", "top", "images", "exec app true", "cp app:/etc/hosts .", "restart", "stop", "start"];
+    for command in commands.iter().chain(&["build", "config --services", "config --hash db", "up -d db"]) {
+        project.line(&format!("compose {command}"));
+    }
+    assert!(project.stderr("compose up -d", 1).contains("a.env"));
+
+    let other = Project::written(&lab, "fileless-other", "services: {unrelated: {image: busybox}}");
+    other.line("compose -p fileless kill app");
+    other.file("compose.yaml", "services: {app: {image: '${MISSING:?}'}}");
+    assert!(other.stderr("compose -p fileless restart", 0).contains("using the labels"));
+    fs::remove_file(other.directory.join("compose.yaml")).unwrap();
+    for command in commands {
+        other.line(&format!("compose -p fileless {command}"));
+    }
+    other.stderr("compose -p fileless -f typo.yaml down -v", 1);
+    assert_eq!(other.line("compose -p fileless ps --services"), "app\ndb");
+
+    other.line("create --name fileless-guest -l com.docker.compose.project=fileless -l com.docker.compose.service=app busybox true");
+    let progress = other.stderr("compose -p fileless down -v", 0);
+    let steps = ["app-1  Stopped", "db-1  Stopped", "fileless_default  Removed", "fileless_data  Removed"];
+    assert!(steps.map(|step| progress.find(step).unwrap()).is_sorted(), "{progress}");
+    other.line("rm fileless-guest");
+    assert!(other.stderr("compose -p fileless down", 0).contains("has no containers"));
+}
+
+#[test]
+fn every_start_honours_conditions_hooks_and_secrets() {
+    let lab = Lab::shared(1);
+    let text = format!(
+        "services:
+  job: {{image: busybox, command: test ! -e /here/fail, volumes: ['.:/here']}}
+  optional: {{image: busybox, command: 'false'}}
+  app: {{{IDLE}, secrets: [key], post_start: [{{command: touch /hooked}}], depends_on: {{
+    job: {{condition: service_completed_successfully, restart: true}}}}}}
+  tolerant: {{{IDLE}, depends_on: {{optional: {{condition: service_completed_successfully, required: false}}}}}}
+  broken: {{{IDLE}, post_start: [{{command: 'false'}}]}}
+secrets: {{key: {{environment: KEY}}}}"
+    );
+    let project = Project::written(&lab, "starts", &text);
+    project.file(".env", "KEY=old");
+    project.line("compose up --wait app");
+    assert!(project.stderr("compose up -d tolerant", 0).contains("tolerant starts without optional"));
+    let entrypoint = "sh -c 'for i in $(seq 300); do test -e /hooked && exit; sleep 0.1; done; false'";
+    project.compose(&["run", "--rm", "--entrypoint", entrypoint, "app"]).ok();
+    project.line("compose run --rm app true");
+    assert!(project.stderr("compose run -d broken", 1).contains("post_start hook"));
+
+    project.file("fail", "");
+    for command in ["restart job", "start app", "up -d --no-deps job app"] {
+        assert!(project.stderr(&format!("compose {command}"), 1).contains("didn't complete"), "{command}");
+        assert_eq!(project.line("compose ps -q app"), "");
+    }
+    fs::remove_file(project.directory.join("fail")).unwrap();
+    project.file(".env", "KEY=new");
+    project.line("compose start app");
+    assert_eq!(project.line("compose exec app cat /run/secrets/key"), "new");
+    project.line("compose down");
+}
+
+#[test]
+fn up_recreates_exactly_the_containers_that_differ() {
+    let lab = Lab::shared(1);
+    let text = format!(
+        "services:\n  db: {{{IDLE}}}\n  app: {{{IDLE}, depends_on: [db], configs: [{{source: c, mode: 0400}}]}}\nconfigs: {{c: {{content: a}}}}"
+    );
+    let project = Project::written(&lab, "differs", &text);
+    let recreated = |flags: &str| {
+        let progress = project.stderr(&format!("compose up {flags}"), 0);
+        ["app", "db"].map(|service| progress.contains(&format!("{service}-1  Recreated")))
+    };
+    project.line("compose create");
+    assert_eq!(recreated("-d"), [false, false]);
+    assert_eq!(recreated("-d --force-recreate app"), [true, false]);
+    project.line("network disconnect differs_default differs-db-1");
+    assert_eq!(recreated("-d"), [false, true]);
+    project.file("compose.yaml", &text.replace("0400", "0440"));
+    let hashes = project.line("compose config --hash *");
+    assert_eq!(recreated("-d"), [true, false]);
+    let format = r#"{{index .Config.Labels "com.docker.compose.service"}} {{index .Config.Labels "com.docker.compose.config-hash"}}"#;
+    assert_eq!(project.run(&["inspect", "-f", format, "differs-app-1", "differs-db-1"]).ok(), hashes);
+    project.line("compose down");
+}
+
+#[test]
+fn a_changed_network_is_recreated_or_restored() {
+    let lab = Lab::shared(1);
+    let text = |subnet: &str| {
+        format!(
+            "services:\n  app: {{{IDLE}}}\n  side: {{{IDLE}, network_mode: 'service:app'}}\n\
+             networks: {{default: {{ipam: {{config: [{{subnet: {subnet}}}]}}}}}}"
+        )
+    };
+    let project = Project::written(&lab, "subnets", &text("10.171.0.0/24"));
+    let has_address = |prefix: &str| project.line("compose exec side ip address").contains(prefix);
+    project.line("compose up -d");
+    let ids = project.line("compose ps -q");
+    project.line("run -d --name subnets-guest --network subnets_default busybox sleep 999");
+    project.file("compose.yaml", &text("10.172.0.0/24"));
+    let progress = project.stderr("compose up -d", 0);
+    assert!(progress.contains("subnets-guest uses it") && !progress.contains("Stopped"), "{progress}");
+    project.line("rm -f subnets-guest");
+    assert!(project.stderr("compose up -d --no-recreate", 0).contains("is kept"));
+    assert!(project.stderr("compose up -d app", 0).contains("subnets-side-1 uses it"));
+    project.line("compose up -d");
+    assert!(has_address("10.172.0."));
+    assert_eq!(project.stderr("compose up -d", 0), "");
+
+    project.file("compose.yaml", &text("10.173.0.0/24, gateway: 10.9.9.9"));
+    project.stderr("compose up -d", 1);
+    assert!(has_address("10.172.0."));
+    assert_eq!(project.line("compose ps -q"), ids);
+    project.line("compose down");
+}
