@@ -101,8 +101,8 @@ pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
             functions::index(items)
         })
         .func("join", move |items| {
-            if let [Item::List(words), separator, ..] = items {
-                on_join(words.len().saturating_mul(item_size_in_bytes(separator)))?;
+            if let [words @ (Item::List(_) | Item::Map(_)), separator, ..] = items {
+                on_join(words.len().unwrap_or(0).saturating_mul(item_size_in_bytes(separator)))?;
             }
             // In a service's templates, Docker has `join SEPARATOR WORD…`.
             if let [separator @ Item::String(_), words @ ..] = items {

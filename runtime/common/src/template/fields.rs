@@ -6,7 +6,7 @@ use base64::prelude::BASE64_STANDARD;
 use gotmpl::parse::{CommandNode, Expr, ListNode, Node, PipeNode, Pos};
 use gotmpl::{Result, Template, Value as Item};
 
-use super::{Data, functions, zero};
+use super::{Data, functions, typed, zero};
 
 /// Maps with user-defined keys.
 const MAPS: [&str; 15] = [
@@ -198,8 +198,10 @@ impl LookupSite {
         let mut called = false;
         for (index, name) in self.path.iter().enumerate() {
             let last = index + 1 == self.path.len();
+            let parent = index.checked_sub(1).and_then(|before| self.path.get(before)).map(String::as_str);
+            let typed = self.typed_field_value(&found, name, parent);
             let field = match &found {
-                Item::Map(fields) => fields.get(name.as_str()),
+                Item::Map(fields) => typed.as_ref().or_else(|| fields.get(name.as_str())),
                 Item::Nil => return self.fail_at_position(&format!("nil pointer evaluating interface {{}}.{name}")),
                 other => {
                     return self
@@ -215,10 +217,7 @@ impl LookupSite {
                     }
                 }
                 Some(field) => field.clone(),
-                None => {
-                    let parent = index.checked_sub(1).and_then(|before| self.path.get(before));
-                    self.missing_field_value(&found, name, parent.map(String::as_str), last)?
-                }
+                None => self.missing_field_value(&found, name, parent, last)?,
             };
         }
         match found {
@@ -227,13 +226,22 @@ impl LookupSite {
                 self.fail_at_position(&format!("{name} is not a method but has arguments"))
             }
             Item::Nil if self.used == LookupUse::Print => {
-                Ok(zero::format_null_field(self.path.last().map_or("", String::as_str)))
+                Ok(zero::format_null_field(self.path.last().map_or("", |name| typed::json_key(name))))
             }
             Item::String(text) if self.used == LookupUse::Format && self.path == ["Spec", "Data"] => {
                 self.decode_config_data(&text)
             }
             found => Ok(found),
         }
+    }
+
+    /// The value of a field in Docker's Go type, where that differs from the JSON.
+    fn typed_field_value(&self, map: &Item, name: &str, parent: Option<&str>) -> Option<Item> {
+        if self.data != Data::Object || parent.is_some_and(|parent| MAPS.contains(&parent)) {
+            return None;
+        }
+        let renamed = || map.field(typed::json_key(name)).filter(|_| map.field(name).is_none()).cloned();
+        typed::duration_field(map, parent, name, self.used == LookupUse::Print).or_else(renamed)
     }
 
     /// Decodes a config's data, which is bytes in Docker's Go type and base64 only in JSON.

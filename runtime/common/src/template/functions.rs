@@ -145,13 +145,18 @@ fn json(items: &[Item]) -> Result<Item> {
     Ok(string_item(item_to_json(required_argument(items, 0)?).to_string()))
 }
 
-/// Joins a list's strings with a separator.
+/// Joins a list's items, or a map's sorted values, with a separator.
 pub(super) fn join(items: &[Item]) -> Result<Item> {
     let separator = string_argument(items, 1)?;
-    let Item::List(words) = required_argument(items, 0)? else {
-        return Ok(Item::String("".into()));
+    let words: Vec<String> = match required_argument(items, 0)? {
+        Item::List(words) => words.iter().map(ToString::to_string).collect(),
+        Item::Map(fields) => {
+            let mut values: Vec<String> = fields.values().map(ToString::to_string).collect();
+            values.sort();
+            values
+        }
+        _ => Vec::new(),
     };
-    let words: Vec<String> = words.iter().map(ToString::to_string).collect();
     Ok(string_item(words.join(&separator)))
 }
 

@@ -3,6 +3,7 @@
 mod budget;
 mod fields;
 mod functions;
+mod typed;
 mod zero;
 
 use std::sync::Arc;

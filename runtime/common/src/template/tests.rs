@@ -193,3 +193,20 @@ fn what_costs_too_much_is_refused() {
         assert!(error.is_some_and(|words| words.contains("more than")), "{text:.80}");
     }
 }
+
+#[test]
+fn fields_have_the_names_and_types_of_dockers_structures() {
+    let data = json!({
+        "Config": {"Healthcheck": {"Test": ["NONE"], "Interval": 90_000_000_000_i64}, "Labels": {"Id": "b", "x": "a"}},
+        "HostConfig": {"Dns": null, "DnsSearch": ["a"], "CpuShares": 0, "NanoCpus": 5},
+        "RestartPolicy": {"Delay": 5_000_000_000_i64},
+        "Other": {"Timeout": 7},
+    });
+    check("{{.Config.Healthcheck.Interval}} {{.Config.Healthcheck.Timeout}}", &data, "1m30s 0s");
+    check("{{with .Config.Healthcheck}}{{.Interval}} {{json .Interval}}{{end}}", &data, "1m30s 90000000000");
+    check("{{if .Config.Healthcheck.Timeout}}set{{end}}{{gt .Config.Healthcheck.Interval 1}}", &data, "true");
+    check("{{.RestartPolicy.Delay}} {{.RestartPolicy.Window}} {{.Other.Timeout}}", &data, "5s <nil> 7");
+    check("{{with .HostConfig}}{{.DNS}} {{.DNSSearch}} {{.CPUShares}} {{.NanoCPUs}}{{end}}", &data, "[] [a] 0 5");
+    check("{{.Config.ExposedPorts}} {{.Config.Shell}} {{.Config.NetworkDisabled}}", &data, "map[] [] false");
+    check("{{.Config.Labels.ID}} {{join .Config.Labels \",\"}}", &data, "<no value> a,b");
+}

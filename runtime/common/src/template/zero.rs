@@ -2,16 +2,18 @@
 
 use gotmpl::Value as Item;
 
-const POINTERS: [&str; 32] = [
+const POINTERS: [&str; 37] = [
     "BindOptions",
     "CompletedAt",
     "ContainerStatus",
     "DNSConfig",
+    "DriverConfig",
     "EndpointSpec",
     "Global",
     "GlobalJob",
     "Health",
     "Healthcheck",
+    "ImageOptions",
     "Init",
     "JobIteration",
     "JobStatus",
@@ -21,6 +23,7 @@ const POINTERS: [&str; 32] = [
     "MemorySwappiness",
     "Placement",
     "PreviousSpec",
+    "Privileges",
     "Replicated",
     "ReplicatedJob",
     "Reservations",
@@ -29,6 +32,8 @@ const POINTERS: [&str; 32] = [
     "RollbackConfig",
     "Schedule",
     "ServiceStatus",
+    "SizeRootFs",
+    "SizeRw",
     "StopTimeout",
     "SwapBytes",
     "TmpfsOptions",
@@ -64,11 +69,13 @@ const LISTS: [&str; 24] = [
     "VirtualIPs",
 ];
 
-const MAPS: [&str; 4] = ["DriverOpts", "Labels", "Sysctls", "Tmpfs"];
+const MAPS: [&str; 6] = ["Annotations", "DriverOpts", "Labels", "StorageOpt", "Sysctls", "Tmpfs"];
 
-const STRINGS: [&str; 15] = [
+const STRINGS: [&str; 20] = [
     "AllocationError",
+    "Author",
     "Comment",
+    "Consistency",
     "Created",
     "Dir",
     "Err",
@@ -81,7 +88,10 @@ const STRINGS: [&str; 15] = [
     "NodeID",
     "PidMode",
     "StopSignal",
+    "Subpath",
     "User",
+    "Variant",
+    "WorkingDir",
 ];
 
 const NUMBERS: [&str; 13] = [
@@ -100,7 +110,18 @@ const NUMBERS: [&str; 13] = [
     "Slot",
 ];
 
-const FLAGS: [&str; 5] = ["Leader", "OpenStdin", "Privileged", "ReadOnly", "TTY"];
+const FLAGS: [&str; 10] = [
+    "ArgsEscaped",
+    "CreateMountpoint",
+    "Leader",
+    "NetworkDisabled",
+    "NoCopy",
+    "NonRecursive",
+    "OpenStdin",
+    "Privileged",
+    "ReadOnly",
+    "TTY",
+];
 
 /// Lists that JSON may have as null.
 const NULL_LISTS: [&str; 25] = [
@@ -153,12 +174,9 @@ pub(super) fn zero_value(map: &Item, name: &str, printed: bool) -> Option<Item> 
         _ if mount || STRINGS.contains(&name) => Item::String("".into()),
         _ if NUMBERS.contains(&name) => Item::Int(0),
         _ if FLAGS.contains(&name) => Item::Bool(false),
-        _ if LISTS.contains(&name) => shown("[]"),
-        _ if MAPS.contains(&name) => shown("map[]"),
+        _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => shown("[]"),
+        _ if MAPS.contains(&name) || NULL_MAPS.contains(&name) => shown("map[]"),
         _ if POINTERS.contains(&name) => Item::Nil,
-        // The names that differ between docker's type and its JSON, and that scripts ask for.
-        "APIVersion" => return map.field("ApiVersion").cloned(),
-        "ID" => return map.field("Id").cloned(),
         _ => return None,
     })
 }
