@@ -72,6 +72,9 @@ pub(crate) struct Push {
     /// `--disable-content-trust`
     #[command(flatten)]
     pub content_trust: ContentTrust,
+    /// Send the image to the manager that -H or SKEP_HOST names, instead of a registry
+    #[arg(long, conflicts_with_all = ["all_tags", "platform"])]
+    pub to_host: bool,
     /// Push the image only if it matches this platform: 'os[/arch[/variant]]' (e.g., linux/amd64)
     #[arg(long, value_name = "string")]
     pub platform: Option<String>,
@@ -111,6 +114,9 @@ pub(crate) struct Save {
     /// Write to a file, instead of STDOUT
     #[arg(short, long, value_name = "string")]
     pub output: Option<String>,
+    /// Leave out the layer with this diff ID
+    #[arg(long, hide = true, value_name = "digest")]
+    pub omit_layer: Vec<skep_image::Digest>,
     /// Save only the given platform variant. Formatted as "os[/arch[/variant]]" (e.g., "linux/amd64")
     #[arg(long, value_name = "strings", value_delimiter = ',')]
     pub platform: Vec<String>,
@@ -279,7 +285,7 @@ pub(crate) struct Prune {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [SERVER]")]
 pub(crate) struct Login {
-    /// Password or Personal Access Token (PAT)
+    /// Password or Personal Access Token (PAT), or "-" to read it from stdin
     #[arg(short, long, value_name = "string")]
     pub password: Option<String>,
     /// Take the Password or Personal Access Token (PAT) from stdin

@@ -23,9 +23,13 @@ use crate::registry::Credentials;
 /// The key for docker.io in Docker's `config.json`.
 pub(super) const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 
+type CredentialLookup = fn(&str, &str) -> Result<Option<Credentials>, String>;
+
 /// The credential files to search, in order. Re-read on each use: they are small, and `login` changes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(unpredictable_function_pointer_comparisons)]
 pub struct CredentialFiles {
+    lookup: Option<CredentialLookup>,
     paths: Vec<PathBuf>,
     /// The directories to search for credential helpers.
     program_directories: Vec<PathBuf>,
@@ -65,14 +69,20 @@ impl CredentialFiles {
     /// Uses only these files, without the credential helpers that they name.
     #[must_use]
     pub fn new(paths: Vec<PathBuf>) -> CredentialFiles {
-        CredentialFiles { paths, program_directories: Vec::new() }
+        CredentialFiles { lookup: None, paths, program_directories: Vec::new() }
+    }
+
+    /// Calls a function with the registry and the repository, instead of reading files.
+    #[must_use]
+    pub fn from_lookup(lookup: CredentialLookup) -> CredentialFiles {
+        CredentialFiles { lookup: Some(lookup), ..CredentialFiles::default() }
     }
 
     /// A user's credential files, and the credential helpers in that user's `PATH`.
     #[must_use]
     pub fn for_environment(environment: &Environment) -> CredentialFiles {
         let program_directories = environment.program_directories.clone();
-        CredentialFiles { paths: environment.credential_files(), program_directories }
+        CredentialFiles { lookup: None, paths: environment.credential_files(), program_directories }
     }
 
     /// The credentials for a repository of a registry. May block while a credential helper prompts the user.
@@ -80,6 +90,12 @@ impl CredentialFiles {
     /// # Errors
     /// If a file exists and cannot be read or understood.
     pub fn find(&self, registry: &str, repository: &str) -> Result<StoredCredentials, AuthError> {
+        if let Some(lookup) = self.lookup {
+            return Ok(match lookup(registry, repository) {
+                Ok(credentials) => StoredCredentials { credentials, trouble: None },
+                Err(trouble) => StoredCredentials { credentials: None, trouble: Some(trouble) },
+            });
+        }
         let mut trouble = None;
         for path in &self.paths {
             let Some(file) = read_auth_file(path)? else { continue };
@@ -120,9 +136,11 @@ impl CredentialFiles {
         let mut known = BTreeMap::new();
         // The first file counts.
         for (key, entry) in files.iter().rev().flat_map(AuthFile::non_empty_entries) {
-            known.extend(
-                entry.decode_credentials(key).ok().map(|credentials| (normalize_registry_key(key), credentials)),
-            );
+            let Ok(credentials) = entry.decode_credentials(key) else { continue };
+            if let Some(registry) = url_key_registry(key) {
+                known.entry(registry).or_insert_with(|| credentials.clone());
+            }
+            known.insert(normalize_registry_key(key), credentials);
         }
         for registry in &elsewhere {
             let found = self.find(registry, "")?;
@@ -188,6 +206,17 @@ pub(super) fn normalize_registry_key(key: &str) -> &str {
     if matches!(key, "index.docker.io" | "registry-1.docker.io") { DEFAULT_DOMAIN } else { key }
 }
 
+/// The registry in a server address or an entry's name, without scheme and path.
+pub(super) fn registry_host(key: &str) -> &str {
+    let key = normalize_registry_key(key);
+    key.split_once('/').map_or(key, |(host, _)| normalize_registry_key(host))
+}
+
+/// The registry of an entry whose name is a URL. Such an entry serves the whole registry, whatever its path.
+pub(super) fn url_key_registry(key: &str) -> Option<&str> {
+    key.contains("://").then(|| registry_host(key))
+}
+
 /// Docker's key for a registry, in `config.json` and for credential helpers.
 pub(super) fn docker_server_key(registry: &str) -> String {
     if registry == DEFAULT_DOMAIN { DOCKER_HUB_KEY.into() } else { registry.into() }
@@ -220,7 +249,8 @@ impl AuthFile {
             let key = normalize_registry_key(key);
             name.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('/')).map(|_| key.len())
         };
-        let covering = self.non_empty_entries().filter_map(|(key, entry)| Some((covers(key)?, entry)));
+        let rank = |key: &str| covers(key).or_else(|| (url_key_registry(key) == Some(registry)).then_some(0));
+        let covering = self.non_empty_entries().filter_map(|(key, entry)| Some((rank(key)?, entry)));
         let best = covering.max_by_key(|(covered, _)| *covered);
         best.map(|(_, entry)| entry.decode_credentials(registry)).transpose()
     }
@@ -318,5 +348,15 @@ mod tests {
         assert!(matches!(entry.find("a", "b"), Err(AuthError::MalformedEntry { .. })));
         let missing = CredentialFiles::new(vec!["/nonexistent/x".into()]);
         assert_eq!(missing.find("a", "b").unwrap(), StoredCredentials::default());
+    }
+
+    #[test]
+    fn a_url_with_a_path_serves_its_whole_registry() {
+        let text = r#"{"auths":{"https://a.io/team":{"username":"team"},"b.io/team":{"username":"scoped"},
+            "https://c.io/team":{"username":"team"},"c.io":{"username":"host"}}}"#;
+        check(&[text], "a.io", "app", Some("team"));
+        check(&[text], "b.io", "app", None);
+        check(&[text], "c.io", "app", Some("host"));
+        check(&[text], "c.io", "team/app", Some("team"));
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 use skep_common::files::{Durability, replace};
 
-use super::files::{self, docker_server_key, normalize_registry_key};
+use super::files::{self, docker_server_key, normalize_registry_key, registry_host, url_key_registry};
 use super::{AuthError, CredentialFiles};
 use crate::blocking::run_blocking;
 use crate::environment::Environment;
@@ -147,13 +147,15 @@ fn store_credentials(
 /// If the file cannot be read or written, or the credential helper fails.
 pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Result<LogoutOutcome, AuthError> {
     let registry = parse_registry_name(server)?;
+    let names = [registry.as_str(), server.map_or(registry.as_str(), normalize_registry_key)];
+    let matches = |key: &str| names.contains(&normalize_registry_key(key)) || url_key_registry(key) == Some(&registry);
     let server = docker_server_key(&registry);
     let mut removed = false;
     if let Some(config) = files::read_auth_file(path)? {
         edit_config_file(path, |config| {
             let has_entry = edit_auths_section(config, |auths| {
                 let before = auths.len();
-                auths.retain(|key, _| normalize_registry_key(key) != registry);
+                auths.retain(|key, _| !matches(key));
                 auths.len() < before
             });
             removed = has_entry;
@@ -171,7 +173,7 @@ fn parse_registry_name(server: Option<&str>) -> Result<String, AuthError> {
     let Some(server) = server.filter(|server| !server.is_empty()) else {
         return Ok(DEFAULT_DOMAIN.into());
     };
-    let name = normalize_registry_key(server);
+    let name = registry_host(server);
     match format!("{name}/skep").parse::<Reference>() {
         Ok(reference) if reference.domain() == name => Ok(name.into()),
         // A name without dot or port is a registry all the same when it is given as one.
@@ -288,5 +290,17 @@ mod tests {
         fs::write(&path, "{oops").unwrap();
         assert!(matches!(edit_config_file(&path, |_| true), Err(AuthError::Malformed { .. })));
         assert_eq!(fs::read_to_string(&path).unwrap(), "{oops");
+    }
+
+    #[test]
+    fn login_and_logout_drop_a_path() {
+        assert_eq!(parse_registry_name(Some("public.ecr.aws/alias")).unwrap(), "public.ecr.aws");
+        assert_eq!(parse_registry_name(Some("https://index.docker.io/team/app")).unwrap(), "docker.io");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config.json");
+        fs::write(&path, r#"{"auths":{"a.io":{},"https://a.io/x":{},"a.io/team":{},"a.io/other":{}}}"#).unwrap();
+        assert!(logout(Some("a.io/team"), &path, &[]).unwrap().removed);
+        let left: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        assert_eq!(left, serde_json::json!({"auths": {"a.io/other": {}}}));
     }
 }

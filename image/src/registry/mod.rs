@@ -404,7 +404,10 @@ impl Repository {
                         self.reference.with_digest_only(*digest).familiar_reference()
                     }
                 };
-                RegistryError::ManifestUnknown { reference, detail: detail("manifest unknown: manifest unknown") }
+                // Most registries only repeat the error's code as its message.
+                let explained = "manifest unknown: the registry has no such tag or digest";
+                let detail = detail(explained).replace("manifest unknown: manifest unknown", explained);
+                RegistryError::ManifestUnknown { reference, detail }
             }
             _ => transport.status_error(refusal),
         }

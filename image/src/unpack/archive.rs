@@ -158,9 +158,9 @@ impl<R: BufRead> Archive<R> {
 
     fn skip_entry(&mut self) -> Result<(), UnpackError> {
         self.read_entry_data(u64::MAX, |_| Ok(()))?;
-        let padding = std::mem::take(&mut self.padding);
-        self.data_left = padding;
-        self.read_entry_data(u64::MAX, |_| Ok(()))
+        // Like Go, accept an archive that ends inside the padding: umoci and stacker wrote such layers.
+        let mut padding = io::Read::take(&mut self.reader, std::mem::take(&mut self.padding));
+        io::copy(&mut padding, &mut io::sink()).map(drop).map_err(UnpackError::Decompress)
     }
 
     fn set_entry_data_size(&mut self, size: u64) -> Result<(), UnpackError> {
@@ -241,7 +241,7 @@ impl<R: BufRead> Archive<R> {
         let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
         let in_header = || header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
         let link = merge_long_names(extensions.link, pax.link)?.unwrap_or_else(in_header);
-        let kind = entry_kind(header.entry_type(), &path)?;
+        let kind = entry_kind(header, &path)?;
         let fields = header.as_old();
         let size = pax.size.unwrap_or(size);
         let (size, sparse) = match (&pax.sparse, header.entry_type()) {
@@ -365,10 +365,10 @@ fn merge_long_names(gnu: Option<Vec<u8>>, pax: Option<Vec<u8>>) -> Result<Option
     }
 }
 
-fn entry_kind(kind: EntryType, path: &[u8]) -> Result<Kind, UnpackError> {
-    Ok(match kind {
+fn entry_kind(header: &Header, path: &[u8]) -> Result<Kind, UnpackError> {
+    Ok(match header.entry_type() {
         // In pre-POSIX archives a directory is a file whose name ends in a slash.
-        EntryType::Regular if kind.as_byte() == 0 && path.ends_with(b"/") => Kind::Directory,
+        EntryType::Regular if header.as_old().linkflag == [0] && path.ends_with(b"/") => Kind::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File,
         EntryType::Link => Kind::HardLink,
         EntryType::Symlink => Kind::Symlink,

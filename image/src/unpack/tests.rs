@@ -595,3 +595,19 @@ proptest! {
         unpack_bytes(&bytes);
     }
 }
+
+#[test]
+fn a_layer_may_end_without_padding() {
+    let archive = Builder::default().file("a", "text").end();
+    for length in [516, 600, 1024] {
+        assert_eq!(unpack_bytes(&archive[..length]).ok().text("a"), "text");
+    }
+    assert!(matches!(unpack_bytes(&archive[..515]).result, Err(UnpackError::Malformed { .. })));
+}
+
+#[test]
+fn a_pre_posix_entry_with_a_trailing_slash_is_a_directory() {
+    let mut header = Builder::header(EntryType::Regular, "old/", 0);
+    header.as_old_mut().linkflag = [0];
+    assert!(unpack_bytes(&Builder::default().raw(header, b"").end()).ok().path("old").is_dir());
+}

@@ -24,7 +24,10 @@ async fn refused_with(registry: &Registry, options: &PullOptions) -> String {
 async fn an_unknown_tag_and_repository_are_named() {
     let registry = Registry::start().await;
     let name = registry.reference("app").familiar_reference();
-    assert_eq!(refused(&registry).await, format!("manifest for {name} not found: manifest unknown: manifest unknown"));
+    assert_eq!(
+        refused(&registry).await,
+        format!("manifest for {name} not found: manifest unknown: the registry has no such tag or digest")
+    );
     registry.fault(|_, _| Some(registry_error(StatusCode::NOT_FOUND, "NAME_UNKNOWN", "repository name not known")));
     let name = registry.reference("app").familiar_name();
     assert_eq!(

@@ -415,3 +415,11 @@ fn changes_are_packed_as_a_layer_that_is_the_same_each_time() {
     assert_eq!(names, [&anew[..], &["file", ".wh.gone", "kind", "other", "second -> file"]].concat());
     assert!(archive == packed());
 }
+
+#[test]
+fn an_archive_may_end_without_padding() {
+    let (archive, to) = (hostile(&[("file", tar::EntryType::Regular, "text")]), Place::new());
+    put(&to, "/", &archive[..516]).unwrap();
+    assert_eq!(fs::read(to.path("file")).unwrap(), b"text");
+    assert!(put(&to, "/", &archive[..515]).is_err());
+}

@@ -1,5 +1,6 @@
 //! Unpacks a tar archive into files, safely even if it is malicious.
 
+use std::cell::Cell;
 use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::io::{self, Read};
@@ -79,6 +80,26 @@ struct Target {
     name: Option<String>,
 }
 
+/// Supplies the padding of an archive that ends right after an entry's data, since Go reads such archives.
+struct PaddedReader<'a> {
+    inner: &'a mut dyn Read,
+    position: u64,
+    /// The offset at which the current entry's data ends.
+    data_end: &'a Cell<u64>,
+}
+
+impl Read for PaddedReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut count = self.inner.read(buffer)?;
+        if count == 0 && self.position >= self.data_end.get() {
+            let missing = self.data_end.get().next_multiple_of(512).saturating_sub(self.position);
+            count = io::repeat(0).take(missing).read(buffer)?;
+        }
+        self.position += count as u64;
+        Ok(count)
+    }
+}
+
 fn unpack_archive(
     root: &Root,
     path: &str,
@@ -87,7 +108,8 @@ fn unpack_archive(
     owners: Owners,
     place: impl FnOnce(&Target) -> io::Result<(Root, String)>,
 ) -> io::Result<usize> {
-    let mut archive = Archive::new(archive);
+    let data_end = Cell::new(0);
+    let mut archive = Archive::new(PaddedReader { inner: archive, position: 0, data_end: &data_end });
     let mut entries = archive.entries()?;
     // Where nothing is put, the place is still looked at.
     let mut first = entries.next().transpose()?;
@@ -101,6 +123,7 @@ fn unpack_archive(
         unpacker.base = Some((path_components(&entry.path_bytes())?, name));
     }
     while let Some(mut entry) = first.take().map(Ok).or_else(|| entries.next()).transpose()? {
+        data_end.set(entry.raw_file_position().saturating_add(entry.size()));
         unpacker.unpack_entry(&mut entry)?;
     }
     Ok(unpacker.restore_directory_times())

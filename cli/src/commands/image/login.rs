@@ -13,13 +13,14 @@ use crate::{failure, terminal};
 
 /// `login`
 pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
-    if args.password.is_some() && args.password_stdin {
+    let has_inline_password = args.password.as_deref().is_some_and(|password| password != "-");
+    if has_inline_password && args.password_stdin {
         bail!("conflicting options: cannot specify both --password and --password-stdin");
     }
-    if args.password_stdin && args.username.is_none() {
+    if reads_password_from_stdin(args) && args.username.is_none() {
         bail!("the --password-stdin option requires --username to be set");
     }
-    if args.password.is_some() {
+    if has_inline_password {
         eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
     }
     let kept = match (&args.username, &args.password) {
@@ -43,6 +44,10 @@ pub(crate) fn login(node: &Node, args: &Login) -> Result<i32> {
     renew_swarm_login(node, &request, &outcome.server);
     output::print_line("Login Succeeded")?;
     Ok(0)
+}
+
+fn reads_password_from_stdin(args: &Login) -> bool {
+    args.password_stdin || args.password.as_deref() == Some("-")
 }
 
 /// Tries the stored credentials, and returns whether the registry still accepts them.
@@ -93,9 +98,9 @@ fn read_login_credentials(args: &Login, before: Option<String>) -> Result<Reques
             .filter(|user| !user.is_empty())
             .unwrap_or(before),
     };
-    let password = match (&args.password, args.password_stdin) {
-        (Some(password), _) => password.clone(),
-        (None, true) => {
+    let password = match (&args.password, reads_password_from_stdin(args)) {
+        (Some(password), false) => password.clone(),
+        (_, true) => {
             let mut text = String::new();
             std::io::stdin().read_to_string(&mut text).context("cannot read the password")?;
             text.trim_end_matches(['\n', '\r']).to_owned()

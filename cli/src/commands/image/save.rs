@@ -20,7 +20,7 @@ pub(crate) fn save_images(node: &Node, args: &Save) -> Result<i32> {
     let platform = require_single_platform(&args.platform)?.map(str::to_owned);
     let request = SaveImages { names: args.images.clone(), platform };
     archive::write_to_file_or_stdout(args.output.as_deref(), "save image", |file| {
-        Ok(node.engine().save_images(&request, file)?)
+        Ok(node.engine().save_images_without_layers(&request, &args.omit_layer, file)?)
     })?;
     Ok(0)
 }
