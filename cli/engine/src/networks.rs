@@ -265,7 +265,13 @@ pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetwor
              auxiliary addresses",
         ));
     }
-    let ipv6_subnet = ipv6.map(|pool| pool.subnet.unwrap_or_else(skep_net::unique_local_subnet));
+    let ipv6_subnet = ipv6.map(|pool| match pool.subnet {
+        Some(size) if size.addr().is_unspecified() => {
+            Ipv6Net::new(skep_net::unique_local_subnet().addr(), size.prefix_len())
+                .map_or(size, |subnet| subnet.trunc())
+        }
+        subnet => subnet.unwrap_or_else(skep_net::unique_local_subnet),
+    });
     let ipam = ipv4.iter().map(|pool| IpamConfig {
         subnet: pool.subnet.to_string(),
         gateway: pool.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),

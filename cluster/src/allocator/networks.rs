@@ -88,7 +88,9 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
 fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
     let asked = &network.spec.ipam;
     let checked = if asked.iter().any(|ipam| !ipam.subnet.is_empty()) {
-        subnet::validate_network_subnets(asked, network.name(), taken.subnets.clone())
+        let sized: Vec<_> =
+            asked.iter().map(|ipam| resolve_requested_size(view, ipam, taken)).collect::<Result<_, _>>()?;
+        subnet::validate_network_subnets(&sized, network.name(), taken.subnets.clone())
     } else {
         let free = find_free_subnet(view, taken, network.spec.ingress)?.to_string();
         let chosen = IpamConfig { subnet: free, ..asked.first().cloned().unwrap_or_default() };
@@ -96,6 +98,17 @@ fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Re
         subnet::validate_subnet(&chosen, &[]).map(|chosen| vec![chosen])
     };
     checked.map_err(|error| error.to_string())
+}
+
+/// Replaces `0.0.0.0/N` with a free subnet of that size.
+fn resolve_requested_size(view: &View, ipam: &IpamConfig, taken: &UsedSubnets<'_>) -> Result<IpamConfig, String> {
+    let Some(size) = subnet::requested_size(ipam) else { return Ok(ipam.clone()) };
+    let (mut pools, _) = default_address_pools(view.cluster().map(AsRef::as_ref));
+    pools.retain(|pool| pool.prefix_len() <= size);
+    let find = |used: &AddressRanges| pools.iter().find_map(|pool| used.find_free_subnet(pool, size, false));
+    let free = find(&taken.reached).or_else(|| find(&taken.needed));
+    let free = free.ok_or_else(|| format!("no default address pool has a free subnet of size /{size}"))?;
+    Ok(IpamConfig { subnet: free.to_string(), ..ipam.clone() })
 }
 
 /// The prefix length within which hosts are likely to be behind the same router as a node: clouds allocate networks of

@@ -65,11 +65,16 @@ pub(crate) fn subnets_overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
     a.contains(b) || b.contains(a)
 }
 
+/// The prefix length of `0.0.0.0/N`, which requests any free subnet of that size.
+pub(crate) fn requested_size(ipam: &IpamConfig) -> Option<u8> {
+    ipam.subnet.parse::<Ipv4Net>().ok().filter(|subnet| subnet.addr().is_unspecified()).map(|it| it.prefix_len())
+}
+
 /// The subnets of networks, each with the network's name.
 pub(crate) fn subnets_with_network_names<'a>(
     networks: impl Iterator<Item = (&'a [IpamConfig], &'a str)>,
 ) -> Vec<(Ipv4Net, &'a str)> {
-    let parsed = |ipam: &IpamConfig| ipam.subnet.parse().ok();
+    let parsed = |ipam: &IpamConfig| ipam.subnet.parse().ok().filter(|_| requested_size(ipam).is_none());
     networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parsed).map(move |subnet| (subnet, name))).collect()
 }
 

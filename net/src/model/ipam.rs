@@ -23,6 +23,11 @@ impl Pool {
         (base.prefix_len() <= block_prefix && block_prefix <= 30).then_some(Self { base: base.trunc(), block_prefix })
     }
 
+    /// The same range in blocks of another size, if it has room for them.
+    pub(crate) fn with_block_prefix(&self, block_prefix: u8) -> Option<Self> {
+        Self::new(self.base, block_prefix)
+    }
+
     /// Whether its blocks are smaller than `net`.
     pub(crate) fn has_smaller_blocks_than(&self, net: &Ipv4Net) -> bool {
         self.block_prefix > net.prefix_len()

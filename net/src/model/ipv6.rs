@@ -26,7 +26,7 @@ pub(crate) const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80,
 /// A network's IPv6 configuration: as requested, or fully resolved in a network definition.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Ipv6Pool {
-    /// Its subnet; if the request has `None`, one of this host's own is chosen.
+    /// Its subnet; if the request has `None` or only a size (`::/N`), one of this host's own is chosen.
     #[serde(default)]
     pub subnet: Option<Ipv6Net>,
     /// The bridge's own address in the subnet; if the request has `None`, the first address.
@@ -47,9 +47,12 @@ impl Ipv6Pool {
     /// A message that describes the inconsistency.
     pub(crate) fn with_defaults(&self, site: &str, taken: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
-            Some(subnet) => subnet.trunc(),
-            None => first_free_subnet(unique_local_site_prefix(site), taken)
-                .ok_or("no IPv6 subnet of this machine is free")?,
+            Some(subnet) if !subnet.addr().is_unspecified() => subnet.trunc(),
+            size => {
+                let length = size.map_or(SUBNET_PREFIX_LEN, |size| size.prefix_len());
+                first_free_subnet(unique_local_site_prefix(site), length, taken)
+                    .ok_or_else(|| format!("no IPv6 subnet of size /{length} is free on this machine"))?
+            }
         };
         if subnet.prefix_len() > 126 {
             return Err(format!("{subnet} has no room for hosts"));
@@ -125,8 +128,11 @@ pub fn unique_local_subnet() -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::from_bits(site | subnet << 64), SUBNET_PREFIX_LEN)
 }
 
-fn first_free_subnet(site: Ipv6Net, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
-    site.subnets(SUBNET_PREFIX_LEN).ok()?.find(|subnet| !taken.iter().any(|other| subnets_overlap(subnet, other)))
+/// A subnet smaller than a /64 starts a free /64, which bounds the search.
+fn first_free_subnet(site: Ipv6Net, length: u8, taken: &[Ipv6Net]) -> Option<Ipv6Net> {
+    let mut blocks = site.subnets(length.min(SUBNET_PREFIX_LEN)).ok()?;
+    let free = blocks.find(|block| !taken.iter().any(|other| subnets_overlap(block, other)))?;
+    Ipv6Net::new(free.network(), length).ok()
 }
 
 #[cfg(test)]

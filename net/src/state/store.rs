@@ -45,7 +45,7 @@ pub struct NetworkSpec {
     pub config_from: Option<String>,
     /// The id of the swarm network that this one implements locally.
     pub swarm_id: Option<NetworkId>,
-    /// Its subnet; `None` for the next free one of the default pools.
+    /// Its subnet; `None` for the next free one of the default pools, or `0.0.0.0/N` for one of that size.
     pub subnet: Option<Ipv4Net>,
     /// The subnet may still be in use on this host: the network is being migrated from another engine.
     pub moves_here: bool,
@@ -338,6 +338,13 @@ fn resolve_ipv4_subnet(
 ) -> Result<(Ipv4Net, Ipv4Addr)> {
     let unfit = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
     let subnet = match spec.subnet {
+        Some(size) if size.addr().is_unspecified() => {
+            let pools: Vec<Pool> = pools.iter().filter_map(|pool| pool.with_block_prefix(size.prefix_len())).collect();
+            if pools.is_empty() {
+                return Err(unfit(format!("no default address pool has subnets of size /{}", size.prefix_len())));
+            }
+            find_free_subnet(existing, bridge, &pools)?
+        }
         Some(subnet) => subnet.trunc(),
         None => find_free_subnet(existing, bridge, pools)?,
     };
