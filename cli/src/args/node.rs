@@ -160,6 +160,12 @@ pub(crate) struct Update {
     /// Role of the node ("worker", "manager")
     #[arg(long, value_name = "string")]
     pub role: Option<String>,
+    /// Stop waiting and fail after this time (implies --wait)
+    #[arg(long, value_name = "duration", value_parser = skep_common::duration::parse_positive_nanoseconds)]
+    pub timeout: Option<i64>,
+    /// With --availability drain, wait until the node's tasks run elsewhere
+    #[arg(long)]
+    pub wait: bool,
     /// The node
     #[arg(value_name = "NODE")]
     pub node: String,

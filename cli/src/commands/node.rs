@@ -2,8 +2,9 @@
 
 mod add;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use skep_common::duration::positive_duration;
 use skep_engine::docker;
 use skep_engine::docker::node::Node as SwarmNode;
 use skep_engine::nodes::{ListNodes, NodeChange};
@@ -194,14 +195,21 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
         labels_removed: args.label_rm.clone(),
     };
     change.check()?;
+    let is_drain = args.availability.as_ref().is_some_and(|availability| availability.eq_ignore_ascii_case("drain"));
+    let waits = args.wait || args.timeout.is_some();
+    ensure!(is_drain || !waits, "--wait and --timeout require --availability drain");
+    ensure!(args.role.is_none() || !waits, "--wait cannot be combined with --role: drain first, then change the role");
     context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
-        let is_drain =
-            args.availability.as_ref().is_some_and(|availability| availability.eq_ignore_ascii_case("drain"));
+        let watch = if waits { Some(swarm.watch_drain(&args.node).await?) } else { None };
         let warnings =
             if is_drain { swarm.data_left_on_node(&args.node, NodeDeparture::Drain).await? } else { Vec::new() };
         swarm.change_node(&args.node, &change).await?;
         warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+        if let Some(watch) = watch {
+            let timeout = args.timeout.and_then(positive_duration);
+            swarm.wait_for_drain(watch, timeout, &mut |line| eprintln!("{line}")).await?;
+        }
         Ok(())
     })?;
     output::print_line(&args.node)?;

@@ -11,6 +11,7 @@ use skep_cluster::model::{
     AssignedBlob, ContainerHealth, ContainerStatus, LogLine, LogOptions, PREDEFINED_NETWORKS, PortConfig, PublishMode,
     Task, TunnelEnd, blob_references,
 };
+use skep_cluster::one_off::is_one_off;
 use skep_common::sockets;
 use skep_image::Reference;
 use skep_net::SandboxId;
@@ -20,7 +21,7 @@ use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 use super::volumes::probe;
 use super::watch::{self, DirectoryWatch};
 use super::{
-    ExecutorState, from_net_error, from_runtime_error, hooks, logs, remove_container, run_blocking_in_span,
+    ExecutorState, from_net_error, from_runtime_error, hooks, logs, one_off, remove_container, run_blocking_in_span,
     run_on_own_thread, tunnel,
 };
 use crate::convert::task_to_container;
@@ -83,6 +84,11 @@ impl TaskController {
     /// The container's id, if there is one.
     async fn container_id(&self) -> Result<Option<String>, ExecutorError> {
         self.machine.looks.run_with_permit(self.bind_work_to_container(|_, id| Ok(id))).await
+    }
+
+    /// Whether this is a one-off task without a client. Its container must not run then.
+    fn lacks_client(&self) -> bool {
+        is_one_off(&self.task.service_annotations) && !self.machine.one_off_clients.is_attached(&self.task.id)
     }
 
     /// Returns when the shim may have ended.
@@ -157,6 +163,9 @@ impl Controller for TaskController {
             }
             machine.run_if_still_in_swarm(|| {
                 probe::check_task_data(&machine.runtime, &task)?;
+                if is_one_off(&task.service_annotations) {
+                    one_off::require_existing_volumes(&machine.runtime, &task)?;
+                }
                 let config = task_to_container::container_config(&task, &hostname(), |network| {
                     machine.assigned_network(network)
                 })?;
@@ -220,7 +229,11 @@ impl Controller for TaskController {
             tracing::debug!(container.id = %id, "started");
             Ok(())
         });
-        self.machine.starts.run_with_permit(start).await
+        let start = self.machine.starts.run_with_permit(start);
+        match is_one_off(&self.task.service_annotations) {
+            true => self.machine.one_off_clients.start_for_client(&self.task.id, start).await,
+            false => start.await,
+        }
     }
 
     async fn post_start(&self) -> Result<(), ExecutorError> {
@@ -247,8 +260,11 @@ impl Controller for TaskController {
         let contents: Vec<_> =
             files.into_iter().map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
         let references = blob_references(&self.task.spec.container).zip(blobs).filter(|((_, it), _)| !it.is_env);
-        let signals: Vec<_> =
-            references.map(|((_, reference), new)| reference.reload_signal(new).map(str::to_owned)).collect();
+        // A signal that reloads the service would kill most other commands.
+        let reloads = !is_one_off(&self.task.service_annotations);
+        let signals: Vec<_> = references
+            .map(|((_, reference), new)| reference.reload_signal(new).filter(|_| reloads).map(str::to_owned))
+            .collect();
         self.with_container(move |machine, id| {
             let Some(id) = id else { return Ok(()) };
             match machine.runtime.replace_files(&id, &contents, &signals) {
@@ -288,17 +304,23 @@ impl Controller for TaskController {
             }
             Ok(ContainerObservation { hooks_left, ..observed })
         });
-        self.machine.looks.run_with_permit(look).await
+        let observed = self.machine.looks.run_with_permit(look).await?;
+        if observed.running && self.lacks_client() {
+            self.shutdown().await?;
+        }
+        Ok(observed)
     }
 
     async fn changed(&self) {
         let mut watched = self.watched.lock().await;
         if let Some(current) = watched.as_ref().map(Arc::clone) {
             drop(watched);
-            // Cancel safe: both arms only wait.
+            let has_client = self.machine.one_off_clients.is_attached(&self.task.id);
+            // Cancel safe: all arms only wait.
             return tokio::select! {
                 () = current.wait_for_change() => {}
                 () = self.wait_for_shim_exit() => {}
+                () = self.machine.one_off_clients.wait_until_attached_is(&self.task.id, false), if has_client => {}
             };
         }
         // What happened before the first watch began is for the next look: this returns early.
@@ -358,6 +380,12 @@ impl Controller for TaskController {
     }
 
     async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
+        if let TunnelEnd::Attach { stdin } = end
+            && self.lacks_client()
+            && let Ok(Some(container)) = self.container_id().await
+        {
+            return one_off::attach_and_start(&self.machine, &self.task.id, container, *stdin).await;
+        }
         tunnel::open_container_tunnel(&self.machine, &self.task, end).await
     }
 

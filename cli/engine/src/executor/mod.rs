@@ -15,6 +15,7 @@ mod listeners;
 mod log_tests;
 mod logs;
 mod network;
+mod one_off;
 #[cfg(test)]
 mod pull_tests;
 mod pulls;
@@ -112,6 +113,7 @@ struct ExecutorState {
     starts: Limiter,
     /// Limits concurrent removals.
     removals: Limiter,
+    one_off_clients: one_off::OneOffClients,
     /// Limits concurrent observations.
     looks: Limiter,
     /// Pulls the tasks' images.
@@ -232,6 +234,7 @@ impl NodeExecutor {
             watcher,
             starts: Limiter::new(STARTS_PER_CPU * processor_count()),
             removals: Limiter::new(MAX_CONCURRENT_REMOVALS),
+            one_off_clients: one_off::OneOffClients::default(),
             looks: Limiter::new(MAX_CONCURRENT_OBSERVES),
             pulls,
             advertised,

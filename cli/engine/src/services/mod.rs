@@ -6,10 +6,12 @@
 mod check;
 pub(crate) mod compare;
 mod defaults;
+pub mod drain;
 pub mod edit;
 pub mod image;
 pub mod logs;
 pub(crate) mod on_network;
+pub mod one_off;
 pub mod progress;
 mod replace;
 mod routes;
@@ -193,10 +195,22 @@ impl Swarm {
     /// [`Self::create_validated_service`] for a stack, whose plan already has the warnings about volumes.
     pub(crate) async fn create_without_volume_warnings(
         &self,
-        ValidatedSpec(mut spec): ValidatedSpec,
+        spec: ValidatedSpec,
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
+        let (spec, warnings) = self.prepare_creation(spec, registries, pinning).await?;
+        let id = self.create_service_with_default_name(spec).await?.id;
+        Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
+    }
+
+    /// The spec of a new service with its image pinned, and all warnings but those about volumes.
+    pub(crate) async fn prepare_creation(
+        &self,
+        ValidatedSpec(mut spec): ValidatedSpec,
+        registries: &PullOptions,
+        pinning: Pinning,
+    ) -> Result<(ServiceSpec, Vec<String>)> {
         let warning = self.pin_service_image(spec.task.get_or_insert_default(), registries, pinning).await?;
         let unbalanced = self.load_balancing_warning(&ServiceSpec::default(), &spec).await?;
         let unserved = self.route_warning(&ServiceSpec::default(), &spec).await?;
@@ -207,8 +221,7 @@ impl Swarm {
             .chain(unserved)
             .chain(warning)
             .collect();
-        let id = self.create_service_with_default_name(spec).await?.id;
-        Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
+        Ok((spec, warnings))
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.

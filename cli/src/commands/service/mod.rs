@@ -14,6 +14,7 @@ pub(crate) mod port_forward;
 pub(crate) mod pretty;
 pub(crate) mod rebalance;
 pub(crate) mod remove;
+pub(crate) mod run;
 pub(crate) mod scale;
 pub(crate) mod session;
 pub(crate) mod spec;
@@ -49,6 +50,7 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Rebalance(args) => rebalance::rebalance_service(node, &args),
         Command::Rm(args) => remove::remove_services(node, &args),
         Command::Rollback(args) => update::apply_rollout_step(node, &args, Step::RollBack),
+        Command::Run(args) => run::run_one_off_task(node, &args),
         Command::Scale(args) => scale::scale_services(node, &args),
         Command::Top(args) => top::run_service_top(node, &args),
         Command::Update(args) => update::update_service(node, &args),

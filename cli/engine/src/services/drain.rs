@@ -1,0 +1,254 @@
+//! `node update --availability drain --wait`: follows a node's tasks until their replacements run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use skep_cluster::api::{
+    GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation, VolumeOperationKind,
+};
+use skep_cluster::model::{Mode, Node, NodeAvailability, Service, Task, TaskState};
+
+use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::error::{Error, Result};
+use crate::reconnect::retry_request;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long everything that remains must be blocked before the wait fails.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
+/// Without a timeout, the wait fails if no task arrives and no volume moves for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// After this many failures in a row, a slot counts as blocked.
+const FAILURES_MAX: u32 = 3;
+
+/// The tasks that a drain has to move.
+#[derive(Debug, Default)]
+pub struct DrainWatch {
+    node_id: String,
+    /// The slots that were on the node, by service ID. The swarm may delete their old tasks at any time.
+    slots: BTreeMap<String, BTreeSet<u64>>,
+}
+
+#[derive(Default)]
+struct Snapshot {
+    node: Node,
+    services: Vec<Service>,
+    tasks: Vec<Task>,
+    operations: Vec<VolumeOperation>,
+}
+
+/// What a drain still waits for.
+#[derive(Debug, Default)]
+struct Remaining {
+    lines: Vec<String>,
+    /// Some of it can end without the operator.
+    can_progress: bool,
+    is_moving_volumes: bool,
+}
+
+impl Swarm {
+    /// Notes the tasks of a node. Call it before draining the node.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`], or the managers are unreachable.
+    pub async fn watch_drain(&self, node: &str) -> Result<DrainWatch> {
+        let mut watch = DrainWatch { node_id: self.node(node).await?.id, ..DrainWatch::default() };
+        let snapshot = self.read_drain_snapshot(&watch.node_id).await?;
+        watch.assess(&snapshot);
+        Ok(watch)
+    }
+
+    /// Waits until the node's tasks have stopped, their replacements run, and its volumes have moved. `report` receives
+    /// each new reason for waiting.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if the remaining tasks cannot move, or the node is no longer drained; [`ErrorKind::Timeout`].
+    pub async fn wait_for_drain(
+        &self,
+        mut watch: DrainWatch,
+        timeout: Option<Duration>,
+        report: &mut (dyn FnMut(&str) + Send),
+    ) -> Result<()> {
+        let mut lines = Vec::new();
+        let polling = async {
+            let (mut unblocked_at, mut progressed_at) = (Instant::now(), Instant::now());
+            loop {
+                let remaining = self.poll_drain(&mut watch).await?;
+                remaining.lines.iter().filter(|line| !lines.contains(*line)).for_each(|line| report(line));
+                if remaining.can_progress {
+                    unblocked_at = Instant::now();
+                }
+                if remaining.is_moving_volumes || remaining.lines.len() < lines.len() || timeout.is_some() {
+                    progressed_at = Instant::now();
+                }
+                lines = remaining.lines;
+                if lines.is_empty()
+                    || unblocked_at.elapsed() > BLOCKED_TIMEOUT
+                    || progressed_at.elapsed() > STALL_TIMEOUT
+                {
+                    return Ok::<(), Error>(());
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let (kind, cause) = match tokio::time::timeout(timeout.unwrap_or(Duration::MAX), polling).await {
+            Ok(Ok(())) if !lines.is_empty() => (ErrorKind::Conflict, "some tasks cannot move"),
+            Ok(outcome) => return outcome,
+            Err(_) => (ErrorKind::Timeout, "the drain did not finish within --timeout"),
+        };
+        lines.insert(0, format!("{cause}; the node stays drained"));
+        Err(Error::new(kind, lines.join("\n  ")))
+    }
+
+    async fn poll_drain(&self, watch: &mut DrainWatch) -> Result<Remaining> {
+        let read = || self.read_drain_snapshot(&watch.node_id);
+        let snapshot = match read().await {
+            Err(error) if error.is_retryable() => retry_request(error, read).await?,
+            snapshot => snapshot?,
+        };
+        if snapshot.node.spec.availability != NodeAvailability::Drain {
+            return Err(Error::conflict("the node is no longer drained: its availability was changed meanwhile"));
+        }
+        Ok(watch.assess(&snapshot))
+    }
+
+    async fn read_drain_snapshot(&self, node_id: &str) -> Result<Snapshot, skep_cluster::Error> {
+        let client = self.client();
+        Ok(Snapshot {
+            node: client.get_node(GetNodeRequest { r#ref: node_id.to_owned() }).await?.node.unwrap_or_default().into(),
+            services: client
+                .list_services(ListServicesRequest {})
+                .await?
+                .services
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+            tasks: client.list_tasks(ListTasksRequest::default()).await?.tasks.into_iter().map(Into::into).collect(),
+            operations: client.list_volumes(ListVolumesRequest {}).await?.operations,
+        })
+    }
+}
+
+impl DrainWatch {
+    fn assess(&mut self, snapshot: &Snapshot) -> Remaining {
+        let mut by_service: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
+        snapshot.tasks.iter().for_each(|task| by_service.entry(task.service_id.as_str()).or_default().push(task));
+        let mut remaining = Remaining::default();
+        for service in &snapshot.services {
+            let mut tasks = by_service.get(service.id.as_str()).cloned().unwrap_or_default();
+            tasks.sort_by_key(|task| task.made_at_version);
+            self.assess_service(service, &tasks, &mut remaining);
+        }
+        // A node that is down reports nothing, and the swarm has given its tasks up.
+        for task in snapshot.tasks.iter().filter(|task| self.is_here(task) && !snapshot.node.is_down()) {
+            let is_tracked = self.slots.get(task.service_id.as_str()).is_some_and(|slots| slots.contains(&task.slot));
+            if task.is_on_its_node() && !(is_tracked && task.is_desired_to_run()) {
+                remaining.lines.push(format!("{}: a task is stopping", task.service_annotations.name));
+                remaining.can_progress = true;
+            }
+        }
+        let moves = snapshot.operations.iter().filter(|it| it.kind() == VolumeOperationKind::Move && !it.has_ended());
+        for operation in moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
+            remaining.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
+            (remaining.can_progress, remaining.is_moving_volumes) = (true, true);
+        }
+        remaining
+    }
+
+    fn is_here(&self, task: &Task) -> bool {
+        task.node_id.as_str() == self.node_id
+    }
+
+    /// Adds the service's slots that were on the node and run nowhere else yet. `tasks` are the oldest first.
+    fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining: &mut Remaining) {
+        let Mode::Replicated(replicas) = service.spec.mode else { return };
+        let mut slots: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
+        tasks.iter().for_each(|task| slots.entry(task.slot).or_default().push(task));
+        let is_filled = |tasks: &[&Task]| tasks.iter().any(|task| task.is_desired_to_run());
+        let mut tracked = self.slots.remove(service.id.as_str()).unwrap_or_default();
+        for (slot, tasks) in slots.iter().filter(|(_, tasks)| is_filled(tasks)) {
+            // After an earlier drain, only the history and the volumes show where the slot was.
+            let ran_here = tasks.iter().rfind(|task| task.status.running_at_ns != 0).is_some_and(|it| self.is_here(it));
+            let is_pinned = service.volume_nodes.get(slot).is_some_and(|node| node.as_str() == self.node_id);
+            if ran_here || is_pinned || tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run()) {
+                tracked.insert(*slot);
+            }
+        }
+        let has_vacancy = (slots.values().filter(|tasks| is_filled(tasks)).count() as u64) < replicas;
+        // One blocked slot holds the others back, because only so many may be unavailable.
+        let is_service_blocked = tasks.iter().any(|task| is_blocked(task));
+        for slot in &tracked {
+            let tasks = slots.get(slot).map_or(&[][..], Vec::as_slice);
+            let reason = match tasks.iter().rfind(|task| task.is_desired_to_run()) {
+                Some(task) if task.state() == TaskState::Running && !self.is_here(task) => continue,
+                Some(task) => describe_wait(task, tasks),
+                None if !has_vacancy || tasks.last().is_some_and(|task| task.state() == TaskState::Complete) => {
+                    continue;
+                }
+                None => "has no replacement; see its restart policy",
+            };
+            remaining.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
+            remaining.can_progress |= is_filled(tasks) && !is_service_blocked;
+        }
+        self.slots.insert(service.id.to_string(), tracked);
+    }
+}
+
+/// Whether a task has no node, keeps failing, or has to stay. Volume operations end by themselves.
+fn is_blocked(task: &Task) -> bool {
+    let is_temporary =
+        |reason: &str| ["skep volume ps", "waits until task", "is moving"].iter().any(|it| reason.contains(it));
+    task.is_desired_to_run()
+        && match task.state() {
+            TaskState::Running => task.waits_out.starts_with("stays on") && !is_temporary(&task.waits_out),
+            state if state < TaskState::Assigned && !task.status.err.is_empty() => !is_temporary(&task.status.err),
+            _ => task.failures >= FAILURES_MAX,
+        }
+}
+
+fn describe_wait<'a>(task: &'a Task, slot: &[&'a Task]) -> &'a str {
+    let last_error = slot.iter().map(|it| &it.status.err).rfind(|error| task.failures > 0 && !error.is_empty());
+    let mut reasons = [&task.status.err, &task.waits_for, &task.waits_out].into_iter().chain(last_error);
+    let default = if task.state() == TaskState::Running { "waits for its turn" } else { "its replacement is starting" };
+    reasons.find(|reason| !reason.is_empty()).map_or(default, String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use TaskState::{Pending, Running, Shutdown, Starting};
+
+    use super::*;
+
+    /// Assesses `web.1` with these tasks: node, state, desired state and error.
+    fn assess(watch: &mut DrainWatch, replicas: u64, tasks: &[(&str, TaskState, TaskState, &str)]) -> (String, bool) {
+        let mut service = Service::default();
+        (service.spec.mode, service.spec.annotations.name) = (Mode::Replicated(replicas), "web".into());
+        let tasks = tasks.iter().map(|&(node, state, desired_state, error)| {
+            let service_annotations = service.spec.annotations.clone();
+            let mut task =
+                Task { slot: 1, node_id: node.into(), desired_state, service_annotations, ..Task::default() };
+            (task.status.state, task.status.err) = (state, error.into());
+            task
+        });
+        let remaining =
+            watch.assess(&Snapshot { tasks: tasks.collect(), services: vec![service], ..Snapshot::default() });
+        (remaining.lines.join("|"), remaining.can_progress)
+    }
+
+    #[test]
+    fn a_slot_is_awaited_until_it_runs_elsewhere_even_without_task_history() {
+        let mut watch = DrainWatch { node_id: "a".into(), ..DrainWatch::default() };
+        for (replicas, tasks, line, can_progress) in [
+            (1, &[("", Pending, Running, "unrelated")][..], "", false),
+            (1, &[("a", Running, Running, "")], "web.1: waits for its turn", true),
+            (1, &[("b", Starting, Running, "")], "web.1: its replacement is starting", true),
+            (1, &[("", Pending, Running, "no suitable node")], "web.1: no suitable node", false),
+            (1, &[("a", Running, Shutdown, ""), ("b", Running, Running, "")], "web: a task is stopping", true),
+            (1, &[("a", Shutdown, Shutdown, ""), ("b", Running, Running, "")], "", false),
+            (1, &[("a", Shutdown, Shutdown, "")], "web.1: has no replacement; see its restart policy", false),
+            (0, &[], "", false),
+        ] {
+            assert_eq!(assess(&mut watch, replicas, tasks), (line.to_owned(), can_progress), "{tasks:?}");
+        }
+    }
+}

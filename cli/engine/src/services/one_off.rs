@@ -1,0 +1,172 @@
+//! `service run`: the client's side of a [one-off task](skep_cluster::one_off).
+
+mod spec;
+
+use std::time::{Duration, Instant};
+
+use skep_cluster::api::{
+    CreateServiceRequest, GetServiceRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
+    ListVolumesRequest, NodeRole,
+};
+use skep_cluster::model::{Node, Service, Task, TaskState};
+use skep_cluster::one_off::{LABEL, SINCE_LEVEL, awaits_client};
+
+use super::tunnels::TaskSession;
+use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::error::{Error, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a task may report that it cannot start.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a one-off task may do with its service's named volumes and bind mounts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VolumeAccess {
+    /// It reads them, on the node that has the data.
+    #[default]
+    ReadOnly,
+    /// It also writes to those that the service writes to.
+    ReadWrite,
+    /// It does not mount them.
+    None,
+}
+
+/// How a one-off task differs from its service's tasks.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct OneOffOptions {
+    /// The service's name or ID.
+    pub service: String,
+    /// Replaces the service's command, unless it is empty.
+    pub args: Vec<String>,
+    /// Replaces the entrypoint and drops the service's command. An empty one runs `args` directly.
+    pub entrypoint: Option<String>,
+    /// Additional variables, as `NAME=value`.
+    pub env: Vec<String>,
+    /// Replaces the user.
+    pub user: Option<String>,
+    /// Replaces the working directory.
+    pub working_dir: Option<String>,
+    /// Whether the task has a terminal.
+    pub tty: bool,
+    /// Whether the task reads the session's input.
+    pub stdin: bool,
+    /// Access to the service's data.
+    pub volumes: VolumeAccess,
+    /// The limit for scheduling the task and pulling its image.
+    pub start_timeout: Option<Duration>,
+}
+
+/// The job of a one-off task that has not started yet.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct OneOffJob {
+    /// The job's service ID.
+    pub id: String,
+    /// The mount points that are writable for the service, but not for this task.
+    pub read_only_targets: Vec<String>,
+}
+
+impl Swarm {
+    /// Creates the job. Its command runs only after [`Self::start_one_off_task`].
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`]; [`ErrorKind::Conflict`] if the service's volumes cannot be mounted safely;
+    /// [`ErrorKind::NotSupported`] if a manager, or the node with the data, is too old.
+    pub async fn create_one_off_job(&self, options: &OneOffOptions) -> Result<OneOffJob> {
+        let client = self.client();
+        let nodes: Vec<Node> =
+            client.list_nodes(ListNodesRequest {}).await?.nodes.into_iter().map(Node::from).collect();
+        nodes.iter().filter(|node| node.spec.desired_role == NodeRole::Manager).try_for_each(require_support)?;
+        let found = client.get_service(GetServiceRequest { r#ref: options.service.clone() }).await?;
+        let service = Service::from(found.service.unwrap_or_default());
+        let tasks = self.tasks_of_service_id(service.id.as_str()).await?;
+        let volumes = client.list_volumes(ListVolumesRequest {}).await?.volumes;
+        let (spec, read_only_targets) = spec::Source { service, tasks, nodes, volumes }.derive_job(options)?;
+        let created = client.create_service(CreateServiceRequest { spec: Some(spec) }).await?;
+        Ok(OneOffJob { id: created.service.unwrap_or_default().id, read_only_targets })
+    }
+
+    /// Starts the job's task, and returns a session with all of its output. The task is stopped when the session ends.
+    /// `report` receives each reason for which the task cannot start yet.
+    ///
+    /// # Errors
+    /// [`Error::InTask`] if the command cannot be run; the task failed before, or did not start in time.
+    pub async fn start_one_off_task(
+        &self,
+        job: &OneOffJob,
+        options: &OneOffOptions,
+        report: &mut (dyn FnMut(&str) + Send),
+    ) -> Result<TaskSession> {
+        let waiting = self.wait_for_one_off_container(&job.id, report);
+        let task = tokio::time::timeout(options.start_timeout.unwrap_or(Duration::MAX), waiting).await;
+        let task = task.map_err(|_| Error::new(ErrorKind::Timeout, "the task did not start within --timeout"))??;
+        self.attach_to_task(task.id.as_str(), options.stdin).await
+    }
+
+    async fn wait_for_one_off_container(&self, job_id: &str, report: &mut (dyn FnMut(&str) + Send)) -> Result<Task> {
+        let failure = |reason: &str| Error::conflict(format!("the task did not start: {reason}"));
+        let (mut reason, mut last_progress) = (String::new(), Instant::now());
+        loop {
+            match self.tasks_of_service_id(job_id).await?.pop() {
+                Some(task) if task.state() > TaskState::Running && !task.status.err.is_empty() => {
+                    return Err(failure(&task.status.err));
+                }
+                Some(task) if !task.is_desired_to_run() => return Err(failure("it was removed, or has lost its node")),
+                Some(task) if awaits_client(&task) => return Ok(task),
+                Some(task) if task.state() >= TaskState::Running => {
+                    return Err(Error::conflict("the task was started without this client"));
+                }
+                Some(task) if task.status.err.is_empty() && task.is_on_its_node() => last_progress = Instant::now(),
+                Some(task) if !task.status.err.is_empty() && task.status.err != reason => {
+                    reason = task.status.err;
+                    report(&reason);
+                }
+                _ => {}
+            }
+            if last_progress.elapsed() > BLOCKED_TIMEOUT {
+                return Err(failure(if reason.is_empty() { "it was removed, or not scheduled" } else { &reason }));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn tasks_of_service_id(&self, id: &str) -> Result<Vec<Task>> {
+        let request = ListTasksRequest { service_ids: vec![id.to_owned()], ..ListTasksRequest::default() };
+        Ok(self.client().list_tasks(request).await?.tasks.into_iter().map(Task::from).collect())
+    }
+
+    /// Removes a one-off job, unless the leader already has.
+    ///
+    /// # Errors
+    /// The managers are unreachable.
+    pub async fn remove_one_off_job(&self, id: &str) -> Result<()> {
+        match self.remove_service(id).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// Removes the one-off jobs of the services with these IDs, and returns the jobs' IDs.
+    pub(crate) async fn remove_one_off_jobs(&self, service_ids: &[String]) -> Result<Vec<String>> {
+        let mut removed = Vec::new();
+        for job in self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from) {
+            if job.spec.annotations.labels.get(LABEL).is_some_and(|source| service_ids.contains(source)) {
+                self.remove_one_off_job(job.id.as_str()).await?;
+                removed.push(job.id.to_string());
+            }
+        }
+        Ok(removed)
+    }
+}
+
+/// An older node would start the command without its client, and an older leader would leave the job behind.
+fn require_support(node: &Node) -> Result<()> {
+    if node.description.as_ref().is_some_and(|description| description.level >= SINCE_LEVEL) {
+        return Ok(());
+    }
+    let message = format!("node {} is too old for `service run`: see `skep swarm upgrade`", node.hostname());
+    Err(Error::new(ErrorKind::NotSupported, message))
+}

@@ -1,0 +1,101 @@
+//! One-off tasks (`service run`): jobs with a single task that lives as long as its client's tunnel.
+//!
+//! The node starts the container when the client has attached, and stops it when the tunnel closes. The client then removes the
+//! job. If the client has died, the leader does.
+
+use skep_common::duration::SECOND_NS;
+
+use crate::model::{Annotations, Service, Task, TaskState};
+use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::store::{View, update};
+
+/// The label of a one-off job. Its value is the ID of the service that the job was derived from.
+pub const LABEL: &str = "skep.one-off";
+/// The schema level from which managers and nodes support one-off tasks.
+pub const SINCE_LEVEL: u32 = 3;
+
+/// How long a client has to read why its task ended.
+const ENDED_GRACE_NS: i64 = 10 * SECOND_NS;
+/// How long a task may be unable to start. A live client gives up earlier.
+const BLOCKED_GRACE_NS: i64 = 120 * SECOND_NS;
+
+/// Whether a service with these annotations is a one-off job.
+pub fn is_one_off(service: &Annotations) -> bool {
+    service.labels.contains_key(LABEL)
+}
+
+/// Whether this is a one-off task whose node is ready for the client's tunnel.
+pub fn awaits_client(task: &Task) -> bool {
+    is_one_off(&task.service_annotations) && task.state() == TaskState::Starting
+}
+
+/// Removes the one-off jobs that their clients have left behind.
+pub(crate) struct OneOffReaper;
+
+impl Reconciler for OneOffReaper {
+    fn name(&self) -> &'static str {
+        "one-off"
+    }
+
+    fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
+        let mut decision = Decision::default();
+        let jobs = view.services().values().filter(|service| service.spec.mode.is_job() && !service.pending_delete);
+        for job in jobs.filter(|job| is_one_off(&job.spec.annotations)) {
+            match removal_time_ns(view, job) {
+                Some(time_ns) if time_ns <= now_ns => {
+                    decision.push_action(update(Service { pending_delete: true, ..Service::clone(job) }));
+                }
+                Some(time_ns) => decision.schedule_wakeup(time_ns),
+                None => {}
+            }
+        }
+        decision
+    }
+}
+
+/// `None` while a node is pulling the image or running the task: it ends the task if there is no client.
+fn removal_time_ns(view: &View, job: &Service) -> Option<i64> {
+    let Some(task) = view.tasks_of_service(&job.id).max_by_key(|task| task.made_at_version) else {
+        return Some(job.meta.created_at_ns.saturating_add(BLOCKED_GRACE_NS));
+    };
+    let grace_ns = match task.state() {
+        state if state > TaskState::Running || !task.is_desired_to_run() => ENDED_GRACE_NS,
+        TaskState::Running => return None,
+        state if state >= TaskState::Assigned && task.status.err.is_empty() => return None,
+        _ => BLOCKED_GRACE_NS,
+    };
+    Some(task.applied_at_ns().max(job.meta.created_at_ns).saturating_add(grace_ns))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::StoreTransaction;
+    use crate::model::{Mode, ReplicatedJob};
+    use crate::store::create;
+
+    /// Whether the job is removed after a second, a minute and an hour.
+    fn removals(label: &str, state: TaskState, desired_state: TaskState, error: &str) -> [bool; 3] {
+        let mut job = Service { id: "job".into(), ..Service::default() };
+        job.spec.mode = Mode::ReplicatedJob(ReplicatedJob::default());
+        job.spec.annotations.labels.insert(label.into(), "web".into());
+        let mut task = Task { id: "task".into(), service_id: job.id.clone(), desired_state, ..Task::default() };
+        (task.status.state, task.status.err) = (state, error.into());
+        let (mut view, actions) = (View::default(), vec![create(job), create(task)]);
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        [1, 60, 3600]
+            .map(|seconds| !OneOffReaper.decide(&view, seconds * SECOND_NS, &mut String::new).changes.is_empty())
+    }
+
+    #[test]
+    fn only_ended_or_blocked_one_off_jobs_are_removed() {
+        use TaskState::{Complete, Pending, Preparing, Running, Shutdown};
+        assert_eq!(removals(LABEL, Complete, Running, ""), [false, true, true]);
+        assert_eq!(removals(LABEL, Running, Shutdown, ""), [false, true, true]);
+        assert_eq!(removals(LABEL, Pending, Running, "no suitable node"), [false, false, true]);
+        assert_eq!(removals(LABEL, Preparing, Running, "volume was not found"), [false, false, true]);
+        assert_eq!(removals(LABEL, Preparing, Running, ""), [false; 3]);
+        assert_eq!(removals(LABEL, Running, Running, ""), [false; 3]);
+        assert_eq!(removals("other", Complete, Running, ""), [false; 3]);
+    }
+}
