@@ -22,6 +22,7 @@ impl Runtime {
     pub fn connect_network(&self, name_or_id: &str, mut endpoint: EndpointConfig) -> Result<()> {
         self.record_network_name(&mut endpoint);
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
+            self.restore_legacy_links(record, &mut endpoint)?;
             let network = self.endpoint_network_id(&endpoint);
             if let Some(known) = endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network) {
                 // As in Docker, the settings of a container that does not run are replaced.
@@ -47,7 +48,8 @@ impl Runtime {
         let mut left = None;
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
             let is_called = |endpoint: &EndpointConfig| {
-                endpoint.network == network || endpoint.network_name.as_deref() == Some(network)
+                let name = endpoint.network_name.as_deref().or(endpoint.local_name.as_deref());
+                endpoint.network == network || name == Some(network)
             };
             let by_id = endpoints.iter().position(|endpoint| self.endpoint_network_id(endpoint) == network);
             // The full id of a network that the container is not on selects no other one by its name.
@@ -58,8 +60,7 @@ impl Runtime {
                 endpoints.iter().position(is_meant)
             });
             let missing = || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
-            left = Some(endpoints.remove(found.ok_or_else(missing)?));
-            Ok(())
+            self.save_legacy_links(&record.id, left.insert(endpoints.remove(found.ok_or_else(missing)?)))
         })?;
         Ok(left.unwrap_or_default())
     }
@@ -80,6 +81,10 @@ impl Runtime {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
             let name = self.net().networks().get(&endpoint.network).ok().map(|network| network.name);
             endpoint.local_name = name.filter(|name| *name != endpoint.network);
+            // Links are found by the default bridge's name.
+            if let Some(name) = endpoint.local_name.take_if(|name| name == "bridge") {
+                endpoint.network = name;
+            }
         }
     }
 

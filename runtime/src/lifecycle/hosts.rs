@@ -73,12 +73,13 @@ pub(crate) fn replace_link_address(text: &str, names: &str, address: IpAddr) -> 
     text.lines().map(renewed).collect()
 }
 
-/// `name:address` or `name=address`, checked.
+/// `name:address` or `name=address`, checked. Spaces separate several names.
 pub(crate) fn parse_extra_host(line: &str) -> Option<(&str, &str)> {
     let (name, address) = line.split_once(['=', ':'])?;
     let address = address.trim_start_matches('[').trim_end_matches(']');
     let known = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
-    (known && !name.is_empty() && !name.contains(char::is_whitespace)).then_some((name, address))
+    let is_one_line = !name.contains(|character: char| character.is_whitespace() && character != ' ');
+    (known && !name.trim().is_empty() && is_one_line).then_some((name, address))
 }
 
 /// The user's DNS options.

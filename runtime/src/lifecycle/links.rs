@@ -64,6 +64,33 @@ impl Runtime {
         })
     }
 
+    /// Saves the links of a default-bridge endpoint that is being removed: as in Docker, they belong to the container.
+    pub(super) fn save_legacy_links(&self, id: &str, endpoint: &EndpointConfig) -> Result<()> {
+        let path = self.container_paths(id).saved_links_file();
+        match endpoint.network.as_str() {
+            "bridge" if endpoint.links.is_empty() => files::remove_file(&path),
+            "bridge" => files::store_json(&path, &endpoint.links),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the container's links to a new endpoint on the default bridge, unless their targets are gone.
+    pub(super) fn restore_legacy_links(&self, record: &ContainerRecord, endpoint: &mut EndpointConfig) -> Result<()> {
+        if endpoint.network != "bridge" {
+            return Ok(());
+        }
+        let mut links: Vec<Link> = match record.config.endpoints.iter().find(|other| other.network == "bridge") {
+            Some(current) => current.links.clone(),
+            None => files::load_json(&self.container_paths(&record.id).saved_links_file())?.unwrap_or_default(),
+        };
+        links.retain(|link| {
+            endpoint.links.iter().all(|new| new.alias != link.alias)
+                && !matches!(self.resolve(&link.container), Err(Error::NoSuchContainer(_)))
+        });
+        endpoint.links.extend(links);
+        Ok(())
+    }
+
     /// Rejects default-bridge links to containers that do not exist. Stores the target's ID, so a link survives a
     /// rename.
     pub(crate) fn resolve_links(&self, config: &mut ContainerConfig) -> Result<()> {

@@ -151,15 +151,17 @@ fn resolve_settings(mut options: Options<'_>, subject: ContainerInfo<'_>) -> Res
         _ => Some(Remote::from_options(driver, &mut options, subject)?),
     };
     let settings = match driver {
-        "json-file" => {
+        "json-file" | "local" => {
             let mut attributes = attributes::take_attribute_options(&mut options, subject.labels, subject.env)?;
             match options.take("tag").map(|tag| subject.render_log_tag(tag)).transpose() {
                 Ok(tag) => attributes.extend(tag.map(|tag| ("tag".to_owned(), tag))),
                 Err(error) => options.fail_unless_lenient(error)?,
             }
-            LogSettings { format: Format::Json, attributes, ..parse_rotation_options(&mut options, "", false)? }
+            let is_local = driver == "local";
+            // The plain format has no room for attributes. Readers accept either format in any file.
+            let format = if is_local && attributes.is_empty() { Format::Plain } else { Format::Json };
+            LogSettings { format, attributes, ..parse_rotation_options(&mut options, "", is_local)? }
         }
-        "local" => parse_rotation_options(&mut options, "", true)?,
         _ => cache,
     };
     options.reject_unknown_options()?;
@@ -261,7 +263,7 @@ mod tests {
         for (driver, option, words) in [
             ("nope", ("a", "b"), "logger: no log driver named 'nope' is registered"),
             ("json-file", ("nope", "1"), "unknown log opt 'nope' for json-file log driver"),
-            ("local", ("tag", "x"), "unknown log opt 'tag' for local log driver"),
+            ("local", ("nope", "x"), "unknown log opt 'nope' for local log driver"),
             ("journald", ("max-size", "1m"), "unknown log opt 'max-size' for journald log driver"),
             ("json-file", ("max-size", "many"), "invalid value \"many\" for log opt max-size"),
             ("json-file", ("max-file", "0"), "invalid value \"0\" for log opt max-file"),
@@ -285,7 +287,7 @@ mod tests {
         for (driver, given) in [
             ("json-file", &[("max-size", "10m"), ("compress", "true")][..]),
             ("json-file", &[("max-size", "10m"), ("tag", "{{.Nope}}"), ("env-regex", "(")]),
-            ("local", &[("max-size", "10m"), ("tag", "x")]),
+            ("local", &[("max-size", "10m"), ("nope", "x")]),
             ("local", &[("max-size", "10m"), ("max-buffer-size", "1m")]),
             ("local", &[("max-size", "10m"), ("mode", "fast")]),
         ] {

@@ -216,6 +216,11 @@ impl ContainerPaths {
         self.directory.join("hosts")
     }
 
+    /// Its links on the default bridge at the time when it last left that network.
+    pub(crate) fn saved_links_file(&self) -> PathBuf {
+        self.directory.join("links.json")
+    }
+
     /// The ids of containers that are linked to this one.
     pub(crate) fn reverse_links_dir(&self) -> PathBuf {
         self.directory.join("linked-from")

@@ -14,19 +14,19 @@ fn a_stopped_container_leaves_and_rejoins_any_network_by_name_or_id() {
     let lab = Lab::new(1).unwrap();
     let run = |line: &str| skep(lab.node(1), line);
     for network in ["host", "none", "bridge"] {
-        let interfaces = run(&format!("run --name c --network {network} busybox ls /sys/class/net")).ok();
-        let id = run(&format!("inspect --format {{{{.NetworkSettings.Networks.{network}.NetworkID}}}} c")).ok();
+        let interfaces = run(&format!("run --name box --network {network} busybox ls /sys/class/net")).ok();
+        let id = run(&format!("inspect --format {{{{.NetworkSettings.Networks.{network}.NetworkID}}}} box")).ok();
         for reference in [network, &id] {
-            run(&format!("network disconnect --force {reference} c")).ok();
-            run(&format!("network connect {reference} c")).ok();
+            run(&format!("network disconnect --force {reference} box")).ok();
+            run(&format!("network connect {reference} box")).ok();
         }
-        assert_eq!(run("start -a c").ok(), interfaces);
-        run("rm c").ok();
+        assert_eq!(run("start -a box").ok(), interfaces);
+        run("rm box").ok();
     }
-    run("run -d --name c --network host busybox sleep 1000").ok();
-    run("network disconnect host c").fails_saying(1, &["cannot disconnect container from host network"]);
-    run("network disconnect bridge c").fails_saying(1, &["is not connected"]);
-    run("rm -f c").ok();
+    run("run -d --name box --network host busybox sleep 1000").ok();
+    run("network disconnect host box").fails_saying(1, &["cannot disconnect container from host network"]);
+    run("network disconnect bridge box").fails_saying(1, &["is not connected"]);
+    run("rm -f box").ok();
 }
 
 #[test]
@@ -88,9 +88,9 @@ fn a_hosts_entry_may_have_aliases() {
 fn the_local_log_driver_records_attributes() {
     let lab = Lab::new(1).unwrap();
     let run = |line: &str| skep(lab.node(1), line);
-    run("run --name c -e A=b --log-driver local --log-opt env=A --log-opt tag={{.Name}} busybox echo text").ok();
-    assert_eq!(run("logs --details c").ok(), "A=b,tag=c text");
-    run("rm c").ok();
+    run("run --name box -e A=b --log-driver local --log-opt env=A --log-opt tag={{.Name}} busybox echo text").ok();
+    assert_eq!(run("logs --details box").ok(), "A=b,tag=box text");
+    run("rm box").ok();
 }
 
 #[test]

@@ -5,7 +5,7 @@ use skep_runtime::config::{ContainerConfig, NetworkMode};
 
 use crate::blocking::run_blocking;
 use crate::containers::leases::{self, Lease};
-use crate::convert::container::networks::to_endpoint_config;
+use crate::convert::container::networks::{network_mode_name, to_endpoint_config};
 use crate::docker::network::{ConnectRequest, DisconnectRequest};
 use crate::docker::reject_unknown_fields;
 use crate::engine::Engine;
@@ -44,7 +44,17 @@ impl Engine {
         reject_unknown_fields(&request.other)?;
         let runtime = self.runtime()?;
         let endpoint = to_endpoint_config(network, &request.endpoint_config.clone().unwrap_or_default())?;
-        let (record, _) = runtime.record(&request.container)?;
+        let (record, state) = runtime.record(&request.container)?;
+        if is_network_of_mode(&runtime, &record.config.network, network) {
+            if !endpoint.aliases.is_empty() || endpoint.address.is_some() || endpoint.ipv6_address.is_some() {
+                return Err(Error::bad_argument("aliases and addresses are supported on user defined networks only"));
+            }
+            if record.config.network == NetworkMode::Host && state.status.is_active() {
+                let (container, network) = (record.name, "host".to_owned());
+                return Err(skep_runtime::Error::AlreadyConnected { container, network }.into());
+            }
+            return Ok(None);
+        }
         let container = ContainerConfig {
             id: Some(record.id.clone()),
             name: Some(record.name),
@@ -102,10 +112,18 @@ impl Engine {
     /// As [`Self::disconnect_network`].
     pub fn begin_disconnection(&self, network: &str, request: &DisconnectRequest) -> Result<Vec<Lease>> {
         let runtime = self.runtime()?;
-        let (record, _) = runtime.record(&request.container)?;
+        let (record, state) = runtime.record(&request.container)?;
         let network = if network == "default" { "bridge" } else { network };
-        if network == "none" && record.config.network == NetworkMode::None {
+        if is_network_of_mode(&runtime, &record.config.network, network) {
+            if record.config.network == NetworkMode::Host && state.status.is_active() {
+                return Err(Error::bad_argument(
+                    "cannot disconnect container from host network - container was created in host network mode",
+                ));
+            }
             return Ok(Vec::new());
+        }
+        if matches!(record.config.network, NetworkMode::Host | NetworkMode::Container(_)) {
+            return Err(skep_runtime::Error::NotConnected { container: record.id, network: network.to_owned() }.into());
         }
         if leases::is_attached_by_service(self, &record, network) {
             return Err(Error::forbidden(format!(
@@ -119,4 +137,11 @@ impl Engine {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Whether `network` is the name or ID of `host` or `none`, and the container has that mode. Tools that recreate a
+/// container leave and join these like any network. As in Docker, the mode stays and applies at the next start.
+fn is_network_of_mode(runtime: &Runtime, mode: &NetworkMode, network: &str) -> bool {
+    matches!(mode, NetworkMode::Host | NetworkMode::None)
+        && runtime.net().networks().get(network).is_ok_and(|found| found.name == network_mode_name(mode))
 }

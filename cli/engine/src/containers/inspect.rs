@@ -12,7 +12,8 @@ use serde_json::{Map, Value};
 use skep_common::names::short_id;
 use skep_net::Sandbox;
 use skep_runtime::config::{
-    ContainerConfig, ContainerRecord, HealthCheck, MountPoint, MountType, NetworkMode, RestartPolicy, TASK_LABEL,
+    ContainerConfig, ContainerRecord, EndpointConfig, HealthCheck, MountPoint, MountType, NetworkMode, RestartPolicy,
+    TASK_LABEL,
 };
 use skep_runtime::kernel::apparmor;
 use skep_runtime::state::{ContainerState, Health, Status};
@@ -44,7 +45,24 @@ impl Engine {
         let record = &details.record;
         let (size_rw, size_root_fs) =
             size.then(|| compute_container_disk_sizes(&runtime, &record.id, &record.image_id)).unzip();
-        Ok(Container { size_rw, size_root_fs, ..to_docker_container(details, &runtime.volumes()) })
+        let endpoints = record.config.endpoints.clone();
+        let has_run = details.state.status != Status::Created;
+        let mut container = Container { size_rw, size_root_fs, ..to_docker_container(details, &runtime.volumes()) };
+        if has_run {
+            fill_network_ids(&runtime, &endpoints, &mut container.network_settings);
+        }
+        Ok(container)
+    }
+}
+
+/// Adds the IDs of networks on which the container has no interface: `host`, `none`, and all those of a stopped container.
+/// Portainer disconnects by these IDs.
+fn fill_network_ids(runtime: &skep_runtime::Runtime, endpoints: &[EndpointConfig], settings: &mut NetworkSettings) {
+    for (name, shown) in settings.networks.iter_mut().filter(|(_, shown)| shown.network_id.is_empty()) {
+        shown.network_id = match endpoints.iter().find(|endpoint| endpoint.network_name.as_ref() == Some(name)) {
+            Some(endpoint) => endpoint.network.clone(),
+            None => runtime.net().networks().get(name).map(|network| network.id.to_string()).unwrap_or_default(),
+        };
     }
 }
 

@@ -51,6 +51,7 @@ pub(crate) fn container_config(
         init: container.init.then_some(true),
         tty: container.tty,
         stdin_open: container.open_stdin,
+        stdin_once: skep_cluster::one_off::is_one_off(&task.service_annotations),
         labels: task_container_labels(task),
         mounts: build_mount_specs(container, &facts)?,
         secret_env: container.secrets.iter().filter(|it| it.is_env).map(|it| it.target.clone()).collect(),
@@ -327,10 +328,10 @@ fn build_cdi_device_request(container: &ContainerSpec) -> Option<DeviceRequest> 
     (!names.is_empty()).then(|| DeviceRequest::of_names(names))
 }
 
-/// `10.0.0.1 db` → `db:10.0.0.1`
+/// `10.0.0.1 db.test db` → `db.test db:10.0.0.1`
 fn parse_extra_host(line: &str) -> Option<String> {
-    let (address, name) = line.split_once(' ')?;
-    Some(format!("{}:{address}", name.trim()))
+    let (address, names) = line.trim().split_once(char::is_whitespace)?;
+    Some(format!("{}:{address}", names.split_whitespace().collect::<Vec<_>>().join(" ")))
 }
 
 /// The network details that a task's container needs.

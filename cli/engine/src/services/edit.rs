@@ -400,6 +400,7 @@ impl Editor {
 
     fn edit_hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
         let in_words = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
+        *lines = lines.iter().flat_map(|line| split_aliases_if_removed(line, &change.removed)).collect();
         self.remove_matching_items(lines, &change.removed, |host, line| matches_host(host, line), in_words);
         append_missing_items(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
     }
@@ -438,6 +439,15 @@ fn matches_host(removed: &Host, line: &str) -> bool {
     let mut words = line.split_whitespace();
     let (address, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     name == removed.name && (removed.address.is_empty() || address == removed.address)
+}
+
+/// Splits `ADDRESS NAME ALIAS…` into a line for each name if one of them is to be removed, so that the others stay.
+fn split_aliases_if_removed(line: &str, removed: &[Host]) -> Vec<String> {
+    let mut fields = line.split_whitespace();
+    let address = fields.next().unwrap_or_default();
+    let lines: Vec<String> = fields.map(|name| format!("{address} {name}")).collect();
+    let is_affected = lines.iter().any(|line| removed.iter().any(|host| matches_host(host, line)));
+    if is_affected { lines } else { vec![line.to_owned()] }
 }
 
 fn matches_port(removed: &PortConfig, port: &PortConfig) -> bool {
