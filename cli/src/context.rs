@@ -10,6 +10,7 @@ use skep_net::Backend;
 use skep_runtime::{Roots, Runtime};
 
 use crate::args::Global;
+use crate::remote;
 
 /// The node that a command works on.
 #[derive(Debug, Clone)]
@@ -121,7 +122,16 @@ pub(crate) fn install_tls_provider() {
 /// Registry options from the host's configuration and the user's environment.
 pub(crate) fn registry_options() -> Result<skep_image::PullOptions> {
     install_tls_provider();
-    Ok(skep_image::PullOptions::for_environment(&registry_environment())?)
+    Ok(pull_options()?)
+}
+
+/// Like [`registry_options`], within an async runtime. With `--host` and `--with-registry-auth`, the credentials are the client's.
+pub(crate) fn pull_options() -> Result<skep_image::PullOptions, skep_image::PullError> {
+    let mut options = skep_image::PullOptions::for_environment(&registry_environment())?;
+    if remote::uses_client_credentials() {
+        options.credential_files = skep_image::CredentialFiles::from_lookup(remote::find_credentials);
+    }
+    Ok(options)
 }
 
 /// The user's environment for registry access.

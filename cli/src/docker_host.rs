@@ -76,7 +76,7 @@ fn ignores_docker_host(command: &Command) -> bool {
 
 /// Makes a child skep process use this host, like its parent.
 pub(crate) fn force_local_target(program: &mut std::process::Command) {
-    program.env_remove(HOST).env(CONTEXT, DEFAULT_CONTEXT);
+    program.env_remove(skep_client::HOST_VARIABLE).env_remove(HOST).env(CONTEXT, DEFAULT_CONTEXT);
 }
 
 /// Lookups in Docker's context files.
@@ -96,7 +96,7 @@ fn require_local_target(
         if !is_local_socket(&host, &sockets()) {
             bail!(
                 "{HOST} is {host}, but skep manages only this host's own containers: unset {HOST} to use them, or \
-                 run ssh HOST skep … for another host"
+                 use skep -H ssh://HOST for a remote swarm"
             );
         }
         return Ok(());
@@ -109,7 +109,7 @@ fn require_local_target(
     {
         bail!(
             "{name} is {context}, but skep manages only this host's own containers: set {CONTEXT}={DEFAULT_CONTEXT} to use \
-             them, or run ssh HOST skep … for another host"
+             them, or use skep -H ssh://HOST for a remote swarm"
         );
     }
     Ok(())

@@ -19,6 +19,7 @@ mod install;
 mod logging;
 mod panic;
 mod parse;
+mod remote;
 mod rootless;
 mod terminal;
 mod traces;
@@ -39,6 +40,9 @@ fn main() -> ExitCode {
     if commands::version::is_version_only(&words) {
         return to_process_exit_code(commands::version::print_short_version().unwrap_or(1));
     }
+    if let Some(outcome) = remote::forward_to_manager(&words) {
+        return report(outcome);
+    }
     restrict_umask();
     let settings = install::environment::apply();
     if let Some(words) = commands::completion::words_to_complete(&words) {
@@ -46,17 +50,14 @@ fn main() -> ExitCode {
     }
     let cli = match args::usage::parse_command_line(&words) {
         Ok(cli) => cli,
-        Err(refusal) if refusal.asked_for => {
-            format::output::print(&refusal.message).ok();
-            return to_process_exit_code(refusal.code);
-        }
-        Err(refusal) => {
-            eprint!("{}", refusal.message);
-            return to_process_exit_code(refusal.code);
-        }
+        Err(usage) => return to_process_exit_code(usage.print()),
     };
     settings.iter().flatten().for_each(|warning| eprintln!("WARNING: {warning}"));
-    match settings.and_then(|_| commands::dispatch(cli)) {
+    report(settings.and_then(|_| commands::dispatch(cli)))
+}
+
+fn report(outcome: anyhow::Result<i32>) -> ExitCode {
+    match outcome {
         Ok(code) => to_process_exit_code(code),
         Err(error) => {
             let failure = failure::to_printable_failure(&error);

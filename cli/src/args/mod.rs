@@ -22,6 +22,7 @@ pub(crate) mod oci;
 pub(crate) mod route;
 pub(crate) mod secret;
 pub(crate) mod service;
+pub(crate) mod service_run;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
@@ -52,6 +53,9 @@ pub(crate) struct Cli<C: Subcommand = Command> {
     /// Enable debug mode
     #[arg(short = 'D', long)]
     pub debug: bool,
+    /// Run a swarm command on a manager: ssh://[USER@]HOST[:PORT], or several with commas (default: $SKEP_HOST)
+    #[arg(short = 'H', long, value_name = "list")]
+    pub host: Option<String>,
     /// Set the logging level ("debug", "info", "warn", "error", "fatal")
     #[arg(short = 'l', long, value_name = "string")]
     pub log_level: Option<String>,
@@ -249,6 +253,8 @@ pub(crate) enum Command {
     Agent(system::Agent),
     /// Serve the Docker Engine API for the Docker CLI, Compose and other clients
     Api(system::Api),
+    /// Serve one `skep -H` client on standard input and output
+    Remote(Remote),
     /// Serve a web dashboard for the swarm
     Dashboard(system::Dashboard),
     /// Open a terminal UI for the swarm or this host's containers
@@ -263,6 +269,15 @@ pub(crate) enum Command {
     Completion(system::Completion),
     /// Generate man pages for all commands
     Man(system::Man),
+}
+
+/// `remote`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Remote {
+    /// Run the command that the parent process sends over this socket
+    #[arg(long, hide = true)]
+    pub socket: Option<String>,
 }
 
 /// The flags that most lists have.
@@ -316,6 +331,9 @@ pub(crate) struct ProgressFlags {
     /// Suppress progress output
     #[arg(short, long)]
     pub quiet: bool,
+    /// Limits on the wait.
+    #[command(flatten)]
+    pub limits: service::WaitLimits,
 }
 
 /// The flags of `service ps` and `node ps`.

@@ -1,7 +1,7 @@
 //! Error messages for the Docker commands and flags that skep does not support, by design or not yet. Each names an
 //! alternative.
 
-const NO_REMOTE_HOSTS: &str = "skep works only on the local host; for another one, run `ssh HOST skep …`";
+const NO_REMOTE_HOSTS: &str = "skep reaches other hosts only over SSH; use -H ssh://HOST or SKEP_HOST";
 const CHECKPOINTS: &str = "skep has no checkpoints; use criu";
 const CLUSTER_VOLUMES: &str = "skep has no cluster volumes (CSI); use --opt to mount NFS or CIFS";
 
@@ -9,7 +9,7 @@ const CLUSTER_VOLUMES: &str = "skep has no cluster volumes (CSI); use --opt to m
 pub(super) fn unsupported_flag_hint(path: &str, name: &str) -> Option<&'static str> {
     let (noun, verb) = path.rsplit_once(' ').unwrap_or(("", path));
     Some(match (noun, verb, name) {
-        ("", "", "-H" | "--host" | "-c" | "--context") => NO_REMOTE_HOSTS,
+        ("", "", "-c" | "--context") => NO_REMOTE_HOSTS,
         ("", "", name) if name.starts_with("--tls") => NO_REMOTE_HOSTS,
         ("", "", "--config") => "the variable DOCKER_CONFIG names the directory of docker's config.json",
         ("" | "container", "run" | "create", name) => return unsupported_run_flag_hint(name),

@@ -26,15 +26,31 @@ pub(crate) struct UsageOutput {
     pub code: i32,
 }
 
+impl UsageOutput {
+    /// Prints the text, and returns the exit code.
+    pub(crate) fn print(&self) -> i32 {
+        match self.asked_for {
+            true => _ = crate::format::output::print(&self.message),
+            false => eprint!("{}", self.message),
+        }
+        self.code
+    }
+}
+
 /// Reads a command line (the program's name first).
 pub(crate) fn parse_command_line(words: &[OsString]) -> Result<Cli, UsageOutput> {
+    parse_with_matches(words).map(|(cli, _)| cli)
+}
+
+/// Like [`parse_command_line`], and also returns clap's untyped result.
+pub(crate) fn parse_with_matches(words: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
     let named = || parse_with_partial_tree(<Cli>::command(), words);
     parse_with_partial_tree(Cli::<FrequentCommand>::command(), words)
         .or_else(named)
         .map_or_else(|| parse_with_full_tree(words), Ok)
 }
 
-fn parse_with_full_tree(words: &[OsString]) -> Result<Cli, UsageOutput> {
+fn parse_with_full_tree(words: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
     let command = full_command_tree();
     let matches =
         command.clone().try_get_matches_from(words).map_err(|error| error_to_usage_output(&command, words, &error))?;
@@ -42,12 +58,13 @@ fn parse_with_full_tree(words: &[OsString]) -> Result<Cli, UsageOutput> {
         let message = "other flags may not be combined with --rollback\n".to_owned();
         return Err(UsageOutput { message, asked_for: false, code: 1 });
     }
-    Cli::from_arg_matches(&matches).map_err(|error| error_to_usage_output(&command, words, &error))
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| error_to_usage_output(&command, words, &error))?;
+    Ok((cli, matches))
 }
 
 /// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
 /// Returns `None` if the whole tree is needed to report an error or print help.
-fn parse_with_partial_tree(tree: Command, words: &[OsString]) -> Option<Cli> {
+fn parse_with_partial_tree(tree: Command, words: &[OsString]) -> Option<(Cli, ArgMatches)> {
     let (_, path) = resolve_subcommand(&tree, words);
     let names: Vec<&str> = path.split(' ').skip(1).collect();
     names.first()?;
@@ -57,7 +74,7 @@ fn parse_with_partial_tree(tree: Command, words: &[OsString]) -> Option<Cli> {
         inner = inner?.subcommand_matches(name);
     }
     let is_read = inner?.subcommand_name().is_none() && !is_rollback_with_other_flags(&matches);
-    is_read.then(|| Cli::from_arg_matches(&matches).ok())?
+    Some((is_read.then(|| Cli::from_arg_matches(&matches).ok())??, matches))
 }
 
 /// The root command, for callers that descend one argument at a time with [`build_subcommand`]. Its subcommands have only their
@@ -104,7 +121,10 @@ fn is_rollback_with_other_flags(matches: &ArgMatches) -> bool {
     let flags = Update::augment_args(Command::new("update"));
     let is_given = |flag: &Arg| update.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
     let may_be_given = |flag: &Arg| {
-        matches!(flag.get_id().as_str(), "roll_back" | "dry_run" | "format" | "detach" | "quiet" | "service")
+        matches!(
+            flag.get_id().as_str(),
+            "roll_back" | "dry_run" | "format" | "detach" | "quiet" | "timeout" | "progress_timeout" | "service"
+        )
     };
     update.get_flag("roll_back") && flags.get_arguments().any(|flag| is_given(flag) && !may_be_given(flag))
 }
@@ -444,8 +464,8 @@ mod tests {
         for line in &lines {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let trees = [Cli::<FrequentCommand>::command(), <Cli>::command()];
-            for part in trees.into_iter().filter_map(|tree| parse_with_partial_tree(tree, &words)) {
-                assert_eq!(format!("{part:?}"), format!("{:?}", parse_with_full_tree(&words).unwrap()), "{line}");
+            for (part, _) in trees.into_iter().filter_map(|tree| parse_with_partial_tree(tree, &words)) {
+                assert_eq!(format!("{part:?}"), format!("{:?}", parse_with_full_tree(&words).unwrap().0), "{line}");
                 read += 1;
             }
         }
@@ -496,11 +516,11 @@ mod tests {
         refused("skep ps extra", 1, "skep: 'skep ps' accepts no arguments");
         refused("skep tag x", 1, "skep: 'skep tag' requires 2 arguments");
         refused("skep nope", 1, "skep: unknown command: skep nope");
-        refused("skep context ls", 1, "skep: skep context is not supported: skep works only on the local host");
+        refused("skep context ls", 1, "skep: skep context is not supported: skep reaches other hosts only over SSH");
         refused("skep run --cpu-count 2 x", 125, "--cpu-count is not supported: it applies only to Windows containers");
-        for line in ["-H tcp://x ps", "--host=tcp://x ps", "-D --host tcp://x ps", "-c x ps", "--tlsverify ps"] {
+        for line in ["-D --context x ps", "-c x ps", "--tlsverify ps"] {
             let said = read(&format!("skep {line}")).unwrap_err().message;
-            assert!(said.contains(" is not supported: skep works only on the local host"), "{line}: {said}");
+            assert!(said.contains(" is not supported: skep reaches other hosts only over SSH"), "{line}: {said}");
         }
         refused("skep --config /x ps", 125, "--config is not supported: the variable DOCKER_CONFIG names");
         refused("skep build --builder x .", 125, "--builder is not supported: skep has no builder instances");

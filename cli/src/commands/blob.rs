@@ -83,19 +83,18 @@ fn build_blob_spec(name: String, labels: &[String], template_driver: Option<Stri
 
 /// Reads a file or stdin. Oversized input is cut off at a length that still fails the size check.
 fn read_payload(kind: BlobKind, file: &str) -> Result<Data> {
-    let (source, place): (Box<dyn Read>, _) = match file {
+    let limit = 2 * kind.bytes_max();
+    let (data, source) = match file {
         "" => bail!("{kind} file is required"),
-        "-" => (Box::new(std::io::stdin()), "STDIN"),
-        path => {
-            let opened = std::fs::File::open(path).with_context(|| format!("error reading from {path}"))?;
-            (Box::new(opened), path)
+        "-" => {
+            let mut data = Vec::new();
+            (std::io::stdin().take(limit as u64).read_to_end(&mut data).map(|_| data), "STDIN")
         }
+        path => (crate::remote::read_file(path, limit), path),
     };
-    let mut data = Vec::new();
-    let limit = 2 * kind.bytes_max() as u64;
-    source.take(limit).read_to_end(&mut data).with_context(|| format!("error reading from {place}"))?;
+    let data = data.with_context(|| format!("error reading from {source}"))?;
     if data.is_empty() {
-        return Err(anyhow!("error reading from {place}: data is empty"));
+        return Err(anyhow!("error reading from {source}: data is empty"));
     }
     Ok(Data(data))
 }
@@ -118,9 +117,8 @@ fn change_version_and_wait(
         let swarm = node.engine().swarm().await?;
         let changed = change(&swarm).await?;
         output::print_line(name)?;
-        if !flags.detach {
-            converge::wait_for_services(&swarm, &changed.services, flags.quiet).await?;
-        }
+        let options = converge::WaitOptions::new(flags.quiet, false, &flags.limits);
+        converge::wait_unless_detached(&swarm, &changed.services, flags.detach, options).await?;
         Ok(0)
     })
 }

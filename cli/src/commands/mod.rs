@@ -9,7 +9,7 @@ mod backup;
 mod blob;
 mod builder;
 pub(crate) mod completion;
-mod compose;
+pub(crate) mod compose;
 pub(crate) mod container;
 mod dashboard;
 mod df;
@@ -35,17 +35,19 @@ mod ui;
 pub(crate) mod version;
 mod volume;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::args::container::Command as OfContainer;
 use crate::args::image::Command as OfImage;
 use crate::args::{Cli, Command, system, usage};
 use crate::context::Node;
-use crate::{defaults, docker_host, failure, logging, rootless, traces};
+use crate::{defaults, docker_host, failure, logging, remote, rootless, traces};
 
 /// Sets up logging and the node, and runs the parsed command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
+    // `main` has handled every other way to write the flag.
+    ensure!(cli.host.is_none(), "write -H as a separate argument, not combined with other flags");
     if cli.version {
         return version::print_short_version();
     }
@@ -54,11 +56,17 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
         return Ok(0);
     };
     let is_server = matches!(command, Command::Agent(_) | Command::Api(_));
-    if is_server {
+    if is_server || matches!(command, Command::Remote(_)) {
         disable_core_dumps();
     }
     let level =
         logging::resolve_log_level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
+    if let Command::Remote(args) = &command {
+        return match &args.socket {
+            Some(socket) => remote::run_client_command(socket, cli.global),
+            None => remote::serve(&Node::new(&cli.global, level)?),
+        };
+    }
     rootless::apply_user_directories(&command, &mut cli.global)?;
     docker_host::reject_remote_target(&command, &cli.global.run_root)?;
     let node = Node::new(&cli.global, level.clone())?;
@@ -73,7 +81,10 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
         return agent::run_agent(&node, agent, log);
     }
     logging::init_stderr_logging(&level)?;
-    defaults::fill_unset_flags(&mut command)?;
+    // The preferences of the manager's root account are not those of a remote user.
+    if !remote::is_active() {
+        defaults::fill_unset_flags(&mut command)?;
+    }
     run_command(&node, command).map_err(|error| failure::add_service_hint(&node, error))
 }
 
@@ -110,6 +121,7 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
         Command::Man(args) => man::write_man_pages(&args),
         Command::Agent(args) => agent::run_agent(node, &args, ()),
         Command::Api(args) => api::run_api_server(node, &args),
+        Command::Remote(_) => remote::serve(node),
         Command::Ui(args) => ui::run_terminal_ui(node, &args),
         Command::Dashboard(args) => dashboard::serve_dashboard(node, &args),
         Command::Migrate(command) => migrate::dispatch(node, command),

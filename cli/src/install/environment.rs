@@ -24,6 +24,8 @@ pub(crate) fn apply() -> Result<Vec<String>> {
     for (name, value) in load()? {
         if name.starts_with("export SKEP_") {
             warnings.push(format!("`{name}` in {FILE} has no effect: remove the word `export`"));
+        } else if name == skep_client::HOST_VARIABLE {
+            warnings.push(format!("{name} in {FILE} has no effect: set it in your shell"));
         } else if name.starts_with("SKEP_") && name != "SKEP_LOG" && std::env::var_os(&name).is_none() {
             let is_directory = name == ROOT || name == RUN_ROOT;
             ensure!(

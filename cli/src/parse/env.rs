@@ -27,14 +27,14 @@ pub(crate) fn resolve_bare_variables(
     variables.iter().filter_map(value).collect()
 }
 
-/// The process's own environment, for [`resolve_bare_variables`].
+/// The user's environment, for [`resolve_bare_variables`].
 pub(crate) fn read_process_variable(name: &str) -> Option<String> {
-    std::env::var(name).ok()
+    crate::remote::read_variable(name)
 }
 
 /// The lines of an `--env-file` or `--label-file`, without comments.
 pub(crate) fn read_env_file(path: &str) -> Result<Vec<String>, String> {
-    let text = std::fs::read_to_string(path).map_err(|failure| match failure.kind() {
+    let text = crate::remote::read_to_string(path).map_err(|failure| match failure.kind() {
         std::io::ErrorKind::NotFound => format!("open {path}: no such file or directory"),
         std::io::ErrorKind::InvalidData => format!("invalid env file ({path}): it is not UTF-8 text"),
         _ => format!("open {path}: {failure}"),

@@ -32,6 +32,9 @@ pub(crate) fn parse_optional_external_ca(text: &str) -> Result<Option<ExternalCa
 }
 
 fn read_pem_certificate(path: &str) -> Result<String, String> {
+    if crate::remote::is_active() {
+        return Err("--external-ca is not available through --host or SKEP_HOST".to_owned());
+    }
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("unable to read CA cert for external CA: {path}: {error}"))?;
     match CertificateDer::from_pem_slice(text.as_bytes()) {

@@ -19,5 +19,6 @@ pub(crate) mod options;
 pub(crate) mod placement;
 pub(crate) mod port;
 pub(crate) mod proxy;
-pub(crate) mod ssh;
 pub(crate) mod volume_backup;
+
+pub(crate) use skep_client::destination as ssh;

@@ -96,7 +96,8 @@ pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
 
 /// `./x` and `~/x` are host paths, as docker's client reads them.
 fn resolve_relative_host_path(source: &str) -> String {
-    if !source.starts_with('.') {
+    // A remote client's directory does not exist on the nodes, so its path stays relative and is refused.
+    if !source.starts_with('.') || crate::remote::is_active() {
         return source.to_owned();
     }
     match std::path::absolute(source) {

@@ -27,12 +27,14 @@ impl RawTerminal {
     pub(super) fn make_raw(&self) -> io::Result<()> {
         let mut raw = self.before.clone();
         raw.make_raw();
-        Ok(tcsetattr(&self.fd, OptionalActions::Now, &raw)?)
+        tcsetattr(&self.fd, OptionalActions::Now, &raw)?;
+        crate::remote::set_raw_terminal(true)
     }
 
     /// Restores the previous mode. Errors are ignored, as a terminal that has hung up has no mode.
     pub(super) fn restore_previous_mode(&self) {
         tcsetattr(&self.fd, OptionalActions::Now, &self.before).ok();
+        crate::remote::set_raw_terminal(false).ok();
     }
 }
 

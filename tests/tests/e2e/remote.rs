@@ -158,7 +158,7 @@ fn sessions_behave_as_on_the_manager_and_end_with_the_connection() {
 }
 
 fn terminals_work(it: &Fixture) {
-    let script = "modes=$(stty -g); $skep service exec -it web sh || echo code=$?; test $modes = $(stty -g); \
+    let script = "modes=$(stty | cksum); $skep service exec -it web sh || echo code=$?; test \"$modes\" = \"$(stty | cksum)\"; \
                   $skep config create typed -; exec $skep service logs -f web";
     let mut terminal = Terminal::start(&it.shell(script), 30, 100).unwrap();
     terminal.expect("# ").unwrap();

@@ -1,15 +1,27 @@
 //! `service port-forward`.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixStream};
 use tokio::task::JoinSet;
 
 use crate::args::service::PortForward;
 use crate::context::{self, Node};
-use crate::failure;
 use crate::format::output;
+use crate::{failure, remote};
+
+/// More connections to one port of a remote client wait in its listen queue. macOS allows a process 256 descriptors by default.
+const CLIENT_CONNECTIONS_MAX: usize = 200;
+
+#[derive(Clone)]
+struct Target {
+    node: Node,
+    task: String,
+    port: u16,
+}
 
 /// `service port-forward`
 pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32> {
@@ -20,10 +32,19 @@ pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32>
         }
         let mut listening = JoinSet::new();
         for port in &args.ports {
-            let listener = TcpListener::bind(port.listen).await;
-            let listener = listener.with_context(|| format!("cannot listen on {}", port.listen))?;
-            output::print_line(format!("Forwarding from {} -> {}", listener.local_addr()?, port.port))?;
-            listening.spawn(accept_and_forward_connections(node.clone(), args.task.clone(), listener, port.port));
+            let failed = || format!("cannot listen on {}", port.listen);
+            let target = Target { node: node.clone(), task: args.task.clone(), port: port.port };
+            let address = if remote::is_active() {
+                let address = remote::listen(port.listen).with_context(failed)?;
+                listening.spawn(forward_client_connections(address, target));
+                address
+            } else {
+                let listener = TcpListener::bind(port.listen).await.with_context(failed)?;
+                let address = listener.local_addr()?;
+                listening.spawn(forward_local_connections(listener, target));
+                address
+            };
+            output::print_line(format!("Forwarding from {address} -> {}", port.port))?;
         }
         while let Some(ended) = listening.join_next().await {
             ended.context("a listener task failed")??;
@@ -32,20 +53,16 @@ pub(crate) fn forward_task_ports(node: &Node, args: &PortForward) -> Result<i32>
     })
 }
 
-/// Accepts and forwards connections for as long as it is polled. A failed connection does not affect the others.
-async fn accept_and_forward_connections(node: Node, task: String, listener: TcpListener, port: u16) -> Result<()> {
+/// Accepts and forwards connections for as long as it is polled.
+async fn forward_local_connections(listener: TcpListener, target: Target) -> Result<()> {
     let mut open = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
         while open.try_join_next().is_some() {}
         match accepted {
             Ok((stream, _)) => {
-                let (node, task) = (node.clone(), task.clone());
-                open.spawn(async move {
-                    if let Err(error) = forward_connection_to_task(&node, &task, stream, port).await {
-                        eprintln!("{}", failure::to_printable_failure(&error).message);
-                    }
-                });
+                stream.set_nodelay(true)?;
+                open.spawn(forward_connection(stream, target.clone()));
             }
             // The client aborted the connection.
             Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
@@ -54,9 +71,28 @@ async fn accept_and_forward_connections(node: Node, task: String, listener: TcpL
     }
 }
 
-async fn forward_connection_to_task(node: &Node, task: &str, stream: TcpStream, port: u16) -> Result<()> {
-    // A separate connection to the agent, so that a client that stops reading does not block others.
-    let tunnel = node.engine().swarm().await?.connect_to_task(task, port).await?;
-    stream.set_nodelay(true)?;
-    Ok(tunnel.forward(stream).await.map_err(skep_engine::Error::from)?)
+/// The same for a listener on the machine that uses `--host`.
+async fn forward_client_connections(address: SocketAddr, target: Target) -> Result<()> {
+    let mut open = JoinSet::new();
+    loop {
+        if open.len() >= CLIENT_CONNECTIONS_MAX {
+            open.join_next().await;
+        }
+        let accepted = tokio::task::spawn_blocking(move || remote::accept(address)).await?;
+        let stream = accepted.context("cannot accept connections")?;
+        stream.set_nonblocking(true)?;
+        open.spawn(forward_connection(UnixStream::from_std(stream)?, target.clone()));
+    }
+}
+
+/// A failed connection does not affect the others.
+async fn forward_connection(stream: impl AsyncRead + AsyncWrite + Unpin + Send, target: Target) {
+    let forward = async {
+        // A separate connection to the agent, so that a client that stops reading does not block others.
+        let tunnel = target.node.engine().swarm().await?.connect_to_task(&target.task, target.port).await?;
+        anyhow::Ok(tunnel.forward(stream).await.map_err(skep_engine::Error::from)?)
+    };
+    if let Err(error) = forward.await {
+        eprintln!("{}", failure::to_printable_failure(&error).message);
+    }
 }

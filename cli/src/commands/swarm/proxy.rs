@@ -42,7 +42,7 @@ fn read_acme_ca(path: &str) -> Result<String> {
     if path.is_empty() {
         return Ok(String::new());
     }
-    let bytes = std::fs::read(path).with_context(|| format!("--acme-ca: cannot read {path}"))?;
+    let bytes = crate::remote::read_file(path, usize::MAX).with_context(|| format!("--acme-ca: cannot read {path}"))?;
     let text = skep_compose::decode(&bytes);
     ensure!(text.contains("-----BEGIN CERTIFICATE-----"), "--acme-ca: {path} has no certificate in PEM format");
     // The swarm's settings are shown to every client of the API.

@@ -2,15 +2,20 @@
 
 /// Where `ssh` connects to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Destination {
+pub struct Destination {
+    /// The account, unless the ssh configuration chooses it.
     pub user: Option<String>,
     /// A name, an alias of the user's ssh configuration, or an address without brackets.
     pub host: String,
+    /// The port, unless the ssh configuration chooses it.
     pub port: Option<u16>,
 }
 
 /// Neither the user nor the host can be taken for an option of `ssh`, or for shell syntax in a `ProxyCommand`.
-pub(crate) fn parse_ssh_destination(text: &str) -> Result<Destination, String> {
+///
+/// # Errors
+/// The text has another form.
+pub fn parse_ssh_destination(text: &str) -> Result<Destination, String> {
     let invalid = || "expected ssh://[USER@]HOST[:PORT]".to_owned();
     let rest = text.strip_prefix("ssh://").ok_or_else(invalid)?.trim_end_matches('/');
     let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, address)| (Some(user), address));

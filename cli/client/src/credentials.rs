@@ -1,0 +1,146 @@
+//! Finds the user's registry credentials in the files and credential helpers of Docker and Podman.
+//!
+//! The order is that of `skep-image`, which compiles only for Linux.
+
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Write};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Deserialize;
+use skep_common::subprocess::wait_or_kill;
+
+use crate::message::Login;
+
+const DOCKER_HUB: &str = "docker.io";
+/// A helper may prompt for a password.
+const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AuthFile {
+    auths: Option<BTreeMap<String, Entry>>,
+    cred_helpers: Option<BTreeMap<String, String>>,
+    creds_store: Option<String>,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+struct Entry {
+    #[serde(default)]
+    auth: String,
+    #[serde(flatten)]
+    login: Login,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HelperAnswer {
+    username: String,
+    secret: String,
+}
+
+pub(crate) fn find(registry: &str, repository: &str) -> Result<Option<Login>> {
+    for path in list_files() {
+        let failed = || format!("cannot read the credentials for {registry} from {}", path.display());
+        let text = match std::fs::read_to_string(&path) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
+            text => text.with_context(failed)?,
+        };
+        if let Some(login) = find_in_file(&text, registry, repository).with_context(failed)? {
+            return Ok(Some(login));
+        }
+    }
+    Ok(None)
+}
+
+/// The registry of an image reference.
+pub(crate) fn registry_of(image: &str) -> &str {
+    match image.split_once('/') {
+        Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => normalize_key(first),
+        _ => DOCKER_HUB,
+    }
+}
+
+fn list_files() -> impl Iterator<Item = PathBuf> {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let in_home = |path| variable("HOME").map(|home| home.join(path));
+    let docker = variable("DOCKER_CONFIG").or_else(|| in_home(".docker")).map(|path| path.join("config.json"));
+    let podman = [variable("XDG_RUNTIME_DIR"), variable("XDG_CONFIG_HOME").or_else(|| in_home(".config"))];
+    let podman = podman.into_iter().flatten().map(|path| path.join("containers/auth.json"));
+    variable("REGISTRY_AUTH_FILE").into_iter().chain(docker).chain(podman)
+}
+
+fn find_in_file(text: &str, registry: &str, repository: &str) -> Result<Option<Login>> {
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+    // The parser's message may quote a password.
+    let file: AuthFile = serde_json::from_str(text).map_err(|error| anyhow!("line {} is invalid", error.line()))?;
+    let helper = file.cred_helpers.into_iter().flatten().find(|(key, _)| normalize_key(key) == registry);
+    if let Some(name) = helper.map(|(_, name)| name).or(file.creds_store).filter(|name| !name.is_empty())
+        && let Some(login) = run_helper(&name, registry).with_context(|| format!("docker-credential-{name} failed"))?
+    {
+        return Ok(Some(login));
+    }
+    let path = format!("{registry}/{repository}/");
+    let entries = file.auths.into_iter().flatten().filter(|(_, entry)| *entry != Entry::default());
+    let matching = entries.filter(|(key, _)| path.starts_with(&format!("{}/", normalize_key(key))));
+    matching.max_by_key(|(key, _)| normalize_key(key).len()).map(|(_, entry)| decode_entry(entry)).transpose()
+}
+
+fn decode_entry(Entry { auth, login }: Entry) -> Result<Login> {
+    if auth.is_empty() {
+        return Ok(login);
+    }
+    let text = BASE64_STANDARD.decode(auth).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+    let (username, password) = text.split_once(':').context("`auth` is not USER:PASSWORD in Base64")?;
+    Ok(Login { username: username.to_owned(), password: password.to_owned(), ..login })
+}
+
+/// `https://host/v1/` is `host`.
+fn normalize_key(key: &str) -> &str {
+    let key = key.split_once("://").map_or(key, |(_, rest)| rest).trim_end_matches('/');
+    let key = key.strip_suffix("/v1").or_else(|| key.strip_suffix("/v2")).unwrap_or(key);
+    if matches!(key, "index.docker.io" | "registry-1.docker.io") { DOCKER_HUB } else { key }
+}
+
+fn run_helper(name: &str, registry: &str) -> Result<Option<Login>> {
+    ensure!(skep_common::names::is_object_name(name), "the name is invalid");
+    let server = if registry == DOCKER_HUB { "https://index.docker.io/v1/" } else { registry };
+    let mut command = Command::new(format!("docker-credential-{name}"));
+    let mut helper = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    // A helper need not read its input.
+    helper.stdin.take().context("no pipe")?.write_all(server.as_bytes()).ok();
+    let status = wait_or_kill(&mut helper, HELPER_TIMEOUT)?.context("it does not answer")?;
+    let output = std::io::read_to_string(helper.stdout.take().context("no pipe")?)?;
+    if output.trim() == "credentials not found in native keychain" {
+        return Ok(None);
+    }
+    ensure!(status.success(), "{status}: {}", output.trim());
+    let HelperAnswer { username, secret } = serde_json::from_str(&output).ok().context("its output is invalid")?;
+    Ok(Some(match username.as_str() {
+        "<token>" => Login { identity_token: secret, ..Login::default() },
+        _ => Login { username, password: secret, ..Login::default() },
+    }))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_matching_entry_counts_and_a_missing_helper_is_an_error() {
+        let text = r#"{"credHelpers": {"c.io": "not-installed"}, "auths": {"https://index.docker.io/v1/": {"auth": "dTpwOnE="},
+            "a.io": {"password": "all"}, "a.io/team": {"password": "team"}, "b.io": {}}}"#;
+        let password = |registry, name| find_in_file(text, registry, name).unwrap().map(|login| login.password);
+        assert_eq!(password(registry_of("team/app"), "team/app").unwrap(), "p:q");
+        assert_eq!(password("a.io", "team/app").unwrap(), "team");
+        assert_eq!(password("a.io", "teams/app").unwrap(), "all");
+        assert_eq!((password("b.io", "app"), password("a.io.example", "app")), (None, None));
+        assert!(find_in_file(text, "c.io", "app").is_err());
+    }
+}

@@ -1,0 +1,231 @@
+//! Many streams over one connection, with flow control and heartbeats.
+//!
+//! A frame has a kind (one byte), a stream ID and a number (four bytes each). A sender may have at most [`WINDOW`] unread bytes
+//! in a stream, so the thread that reads the connection never waits for a consumer. Only the manager opens streams.
+
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Read, Write};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+pub use stream::{Stream, copy, relay};
+
+const WINDOW: usize = 1 << 20;
+const FRAME_BYTES_MAX: usize = 32 << 10;
+const STREAMS_MAX: usize = 1024;
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// Counted, not timed, so that a process that was suspended does not blame its peer.
+const MISSED_HEARTBEATS_MAX: u32 = 15;
+
+const PING: u8 = 0;
+const OPEN: u8 = 1;
+/// The number is the length of the bytes that follow.
+const DATA: u8 = 2;
+/// The number is how many more bytes the peer may send.
+const CREDIT: u8 = 3;
+/// The sender writes no more.
+const FINISH: u8 = 4;
+/// The sender neither writes nor reads any more.
+const CLOSE: u8 = 5;
+
+/// One end of a connection.
+#[derive(Clone)]
+pub struct Connection(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// The queue of the writing thread, until the connection ends.
+    outgoing: Option<Sender<Vec<u8>>>,
+    streams: BTreeMap<u32, StreamState>,
+    unaccepted: VecDeque<u32>,
+    last_id: u32,
+    missed_heartbeats: u32,
+    /// Why the connection has ended.
+    failure: Option<String>,
+}
+
+#[derive(Default)]
+struct StreamState {
+    received: VecDeque<u8>,
+    /// Bytes that were read, and not yet credited to the peer.
+    consumed: usize,
+    /// Bytes that were sent, and not yet credited by the peer.
+    in_flight: usize,
+    peer_finished: bool,
+    peer_closed: bool,
+    changed: Arc<Condvar>,
+}
+
+impl State {
+    fn send(&self, kind: u8, id: u32, number: usize, data: &[u8]) {
+        if let Some(outgoing) = &self.outgoing {
+            // A writing thread that has ended has also closed the connection.
+            outgoing.send(encode_frame(kind, id, number, data)).ok();
+        }
+    }
+
+    fn check_open(&self) -> io::Result<()> {
+        self.failure.clone().map_or(Ok(()), |cause| Err(io::Error::new(io::ErrorKind::ConnectionAborted, cause)))
+    }
+
+    fn add_stream(&mut self) -> io::Result<u32> {
+        let id = self.last_id.checked_add(1).filter(|_| self.streams.len() < STREAMS_MAX);
+        self.last_id = id.ok_or_else(|| io::Error::other("too many streams are open"))?;
+        self.streams.insert(self.last_id, StreamState::default());
+        Ok(self.last_id)
+    }
+}
+
+fn encode_frame(kind: u8, id: u32, number: usize, data: &[u8]) -> Vec<u8> {
+    [&[kind][..], &id.to_be_bytes(), &(number as u32).to_be_bytes(), data].concat()
+}
+
+impl Connection {
+    /// Starts the threads that serve a connection.
+    pub fn new(input: impl Read + Send + 'static, output: impl Write + Send + 'static) -> Self {
+        Self::with_heartbeat(input, output, HEARTBEAT)
+    }
+
+    fn with_heartbeat(
+        input: impl Read + Send + 'static,
+        output: impl Write + Send + 'static,
+        period: Duration,
+    ) -> Self {
+        let (outgoing, frames) = mpsc::channel();
+        let state = Mutex::new(State { outgoing: Some(outgoing), ..State::default() });
+        let connection = Self(Arc::new(Shared { state, changed: Condvar::new() }));
+        connection.spawn(move |connection| connection.read_frames(input));
+        connection.spawn(move |_| write_frames(&frames, output, period));
+        connection.spawn(move |connection| connection.watch_heartbeats(period));
+        connection
+    }
+
+    fn spawn(&self, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) {
+        let connection = self.clone();
+        thread::spawn(move || match work(&connection) {
+            Err(error) if !matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe) => {
+                connection.close(&error.to_string());
+            }
+            _ => connection.close("the other end closed the connection"),
+        });
+    }
+
+    /// Opens a stream.
+    ///
+    /// # Errors
+    /// The connection has ended, or has too many streams.
+    pub fn open(&self) -> io::Result<Stream> {
+        let mut state = self.lock();
+        state.check_open()?;
+        let id = state.add_stream()?;
+        state.send(OPEN, id, 0, &[]);
+        Ok(Stream::new(self.clone(), id))
+    }
+
+    /// Waits for the next stream that the peer opens.
+    ///
+    /// # Errors
+    /// The connection has ended.
+    pub fn accept(&self) -> io::Result<Stream> {
+        let mut state = self.lock();
+        loop {
+            state.check_open()?;
+            if let Some(id) = state.unaccepted.pop_front() {
+                return Ok(Stream::new(self.clone(), id));
+            }
+            state = self.0.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    /// Ends the connection. On both ends, unfinished streams fail instead of reaching their end.
+    pub fn close(&self, cause: &str) {
+        let mut state = self.lock();
+        state.failure.get_or_insert_with(|| cause.to_owned());
+        state.outgoing = None;
+        state.streams.values().for_each(|stream| stream.changed.notify_all());
+        self.0.changed.notify_all();
+    }
+
+    /// Whether the peer's heartbeat is overdue.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.lock().missed_heartbeats > 2
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn watch_heartbeats(&self, period: Duration) -> io::Result<()> {
+        loop {
+            thread::sleep(period);
+            let mut state = self.lock();
+            state.check_open()?;
+            state.missed_heartbeats += 1;
+            if state.missed_heartbeats > MISSED_HEARTBEATS_MAX {
+                return Err(io::Error::other(format!("no answer for {:?}", period * MISSED_HEARTBEATS_MAX)));
+            }
+        }
+    }
+
+    fn read_frames(&self, mut input: impl Read) -> io::Result<()> {
+        let mut buffer = vec![0; FRAME_BYTES_MAX];
+        loop {
+            let mut header = [0; 9];
+            input.read_exact(&mut header)?;
+            let field = |at: usize| u32::from_be_bytes(std::array::from_fn(|index| header[at + index]));
+            let (kind, id, number) = (header[0], field(1), field(5) as usize);
+            let data = buffer.get_mut(..if kind == DATA { number } else { 0 }).ok_or_else(invalid_frame)?;
+            input.read_exact(data)?;
+            self.apply_frame(kind, id, number, data)?;
+        }
+    }
+
+    fn apply_frame(&self, kind: u8, id: u32, number: usize, data: &[u8]) -> io::Result<()> {
+        let mut state = self.lock();
+        state.missed_heartbeats = 0;
+        if kind > CLOSE || kind == OPEN && state.add_stream()? != id {
+            return Err(invalid_frame());
+        }
+        if kind == OPEN {
+            state.unaccepted.push_back(id);
+            self.0.changed.notify_all();
+        }
+        // Frames may still arrive for a stream that this end has closed.
+        let Some(stream) = state.streams.get_mut(&id) else { return Ok(()) };
+        match kind {
+            DATA if stream.received.len() + data.len() > WINDOW => return Err(invalid_frame()),
+            DATA => stream.received.extend(data),
+            CREDIT => stream.in_flight = stream.in_flight.checked_sub(number).ok_or_else(invalid_frame)?,
+            FINISH => stream.peer_finished = true,
+            CLOSE => (stream.peer_finished, stream.peer_closed) = (true, true),
+            _ => {}
+        }
+        stream.changed.notify_all();
+        Ok(())
+    }
+}
+
+fn write_frames(frames: &Receiver<Vec<u8>>, mut output: impl Write, period: Duration) -> io::Result<()> {
+    loop {
+        match frames.recv_timeout(period) {
+            Ok(frame) => output.write_all(&frame)?,
+            Err(RecvTimeoutError::Timeout) => output.write_all(&encode_frame(PING, 0, 0, &[]))?,
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        }
+    }
+}
+
+fn invalid_frame() -> io::Error {
+    io::Error::other("the other end sent an invalid frame")
+}

@@ -1,0 +1,182 @@
+//! Runs one command: chooses a manager, and relays output and signals until the command ends.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use signal_hook::consts::{SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
+
+use crate::destination::Destination;
+use crate::local::Local;
+use crate::message::{self, Control};
+use crate::ssh::Ssh;
+use crate::terminal::{self, Blocking, RawMode};
+use crate::{Connection, Invocation, Stream, copy, signals};
+
+/// The signals that go to the command. SIGHUP keeps its disposition, so that `nohup` works.
+const FORWARDED: [(i32, &str); 5] =
+    [(SIGINT, "SIGINT"), (SIGQUIT, "SIGQUIT"), (SIGTERM, "SIGTERM"), (SIGUSR1, "SIGUSR1"), (SIGUSR2, "SIGUSR2")];
+/// Long enough to type a passphrase or confirm a host key.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What other threads report to the main thread.
+pub(crate) enum Event {
+    /// The outcome of the login with this index.
+    Connected(usize, Result<Option<Link>>),
+    Signal(i32),
+    /// Enter or leave raw mode, and answer on the stream.
+    RawTerminal(bool, Stream),
+    OutputEnded(io::Result<()>),
+    Exited(io::Result<i32>),
+    /// Something failed on this machine.
+    Failed(anyhow::Error),
+}
+
+/// A connection, and the four streams that the manager opens first.
+pub(crate) struct Link {
+    connection: Connection,
+    control: Stream,
+    stdio: [Stream; 3],
+}
+
+enum Login {
+    Ready(Ssh, Link),
+    Interrupted(i32),
+}
+
+struct Session {
+    sender: Sender<Event>,
+    events: Receiver<Event>,
+}
+
+/// Runs the command on the first host that is a working manager, and returns its exit code. A command that has started is never
+/// repeated on another host. `skep` is the command that runs the full skep program here, if there is one.
+///
+/// # Errors
+/// No host can run the command, the connection is lost, or the command's input or output fails.
+pub fn run(invocation: &Invocation, skep: Option<Vec<OsString>>) -> Result<i32> {
+    let (hosts, arguments) = (invocation.destinations()?, invocation.arguments()?);
+    let (sender, events) = mpsc::channel();
+    let session = Session { sender: sender.clone(), events };
+    let watched = FORWARDED.into_iter().map(|(signal, _)| signal).chain([SIGWINCH]);
+    signals::watch(watched, move |signal| drop(sender.send(Event::Signal(signal))))?;
+    for (index, to) in hosts.iter().enumerate() {
+        match session.log_in(to, index, index + 1 < hosts.len()) {
+            Ok(Login::Interrupted(signal)) => return Ok(128 + signal),
+            Ok(Login::Ready(ssh, link)) => {
+                let connection = link.connection.clone();
+                let local = Arc::new(Local::new(arguments, skep, link.stdio[0].clone(), session.sender.clone()));
+                let outcome = session.run_command(link, &local, &to.host);
+                connection.close("the command has ended");
+                local.wait_for_cleanup();
+                ssh.wait();
+                return outcome;
+            }
+            Err(error) if hosts.len() == 1 => bail!("cannot use {}: {error:#}", to.host),
+            Err(error) => crate::warn(&format!("cannot use {}: {error:#}", to.host)),
+        }
+    }
+    bail!("none of the {} hosts can be used, so the command did not run", hosts.len())
+}
+
+impl Session {
+    fn spawn(&self, work: impl FnOnce() -> Event + Send + 'static) {
+        let sender = self.sender.clone();
+        thread::spawn(move || drop(sender.send(work())));
+    }
+
+    /// The last host is not probed: the command itself says best what is wrong there.
+    fn log_in(&self, to: &Destination, index: usize, probes: bool) -> Result<Login> {
+        let (mut ssh, greet) = Ssh::start(to)?;
+        let connect = move || greet()?.map(|connection| Link::accept(connection, probes)).transpose();
+        self.spawn(move || Event::Connected(index, connect()));
+        loop {
+            match self.events.recv_timeout(LOGIN_TIMEOUT).ok().context("the login took more than two minutes")? {
+                Event::Connected(attempt, link) if attempt == index => {
+                    let link = link?.ok_or_else(|| ssh.explain_exit())?;
+                    return Ok(Login::Ready(ssh, link));
+                }
+                Event::Signal(signal) if signal != SIGWINCH => return Ok(Login::Interrupted(signal)),
+                _ => {}
+            }
+        }
+    }
+
+    fn run_command(&self, link: Link, local: &Arc<Local>, host: &str) -> Result<i32> {
+        let Link { connection, mut control, stdio: [_, stdout, stderr] } = link;
+        let start = Control::Start(terminal::describe(local.arguments().to_vec()));
+        message::send(&mut control, &start).map_err(|error| connection_lost(host, &error))?;
+        self.spawn(move || forward_output(stdout, io::stdout()));
+        self.spawn(move || forward_output(stderr, io::stderr()));
+        let exit = control.clone();
+        self.spawn(move || Event::Exited(message::receive(exit)));
+        let (requests, local) = (connection.clone(), Arc::clone(local));
+        thread::spawn(move || local.serve_requests(&requests));
+        self.wait_for_exit(&connection, &mut control, host)
+    }
+
+    fn wait_for_exit(&self, connection: &Connection, control: &mut Stream, host: &str) -> Result<i32> {
+        let (mut code, mut open_outputs, mut raw_mode) = (None, 2, None);
+        let lost = |error: io::Error| connection_lost(host, &error);
+        loop {
+            match self.events.recv()? {
+                Event::Signal(signal) if signal != SIGWINCH && (code.is_some() || connection.is_stalled()) => {
+                    return Ok(128 + signal);
+                }
+                Event::Signal(signal) => forward_signal(control, signal),
+                Event::RawTerminal(is_raw, stream) => {
+                    drop(raw_mode.take());
+                    raw_mode = is_raw.then(RawMode::enter).transpose().context("cannot set up the terminal")?;
+                    message::send(stream, &Ok::<(), String>(())).ok();
+                }
+                Event::OutputEnded(outcome) => outcome.map(|()| open_outputs -= 1).map_err(lost)?,
+                Event::Exited(outcome) => code = Some(outcome.map_err(lost)?),
+                Event::Failed(error) => return Err(error),
+                Event::Connected(..) => {}
+            }
+            if let (Some(code), 0) = (code, open_outputs) {
+                return Ok(code);
+            }
+        }
+    }
+}
+
+impl Link {
+    fn accept(connection: Connection, probes: bool) -> Result<Self> {
+        let mut control = connection.accept()?;
+        let stdio = [connection.accept()?, connection.accept()?, connection.accept()?];
+        if probes {
+            message::send(&mut control, &Control::Probe)?;
+            message::receive::<Result<(), String>>(&mut control)?.map_err(anyhow::Error::msg)?;
+        }
+        Ok(Self { connection, control, stdio })
+    }
+}
+
+fn forward_signal(control: &mut Stream, signal: i32) {
+    let (rows, columns) = terminal::size();
+    let name = FORWARDED.iter().find(|(number, _)| *number == signal).map(|(_, name)| (*name).to_owned());
+    // The thread that reads this stream reports a lost connection.
+    message::send(control, &name.map_or(Control::Resize(rows, columns), Control::Signal)).ok();
+}
+
+fn forward_output(mut stream: Stream, output: impl AsFd) -> Event {
+    match copy(&mut stream, Blocking(output)) {
+        // Closing the stream gives the command its broken pipe.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Event::OutputEnded(Ok(())),
+        Err(error) if error.raw_os_error().is_some() => Event::Failed(anyhow!("cannot write the output: {error}")),
+        outcome => Event::OutputEnded(outcome),
+    }
+}
+
+fn connection_lost(host: &str, cause: &io::Error) -> anyhow::Error {
+    anyhow!(
+        "lost the connection to {host}: {cause}. A change that the swarm has already accepted goes on, so check its \
+         state before you repeat the command"
+    )
+}

@@ -1,0 +1,142 @@
+//! Starts `skep remote` on a host through the user's `ssh`, and checks its greeting.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use skep_common::subprocess::wait_or_kill;
+
+use crate::destination::Destination;
+use crate::message::{GREETING, PROTOCOL};
+use crate::{Connection, VERSION};
+
+/// ssh stays in the terminal's process group, so that it can prompt, but Ctrl-C is meant for the remote command.
+const LOCAL_SCRIPT: &str = r#"command -v ssh >/dev/null || { echo "ssh is not in PATH: install OpenSSH's client" >&2; exit 255; }; trap '' INT QUIT; exec ssh "$@""#;
+/// Quoted so that any login shell passes it to `sh` unchanged.
+const REMOTE_COMMAND: &str = "sh -c 'PATH=$PATH:/usr/local/bin:/usr/bin; exec skep remote'";
+const OPTIONS: [&str; 5] = ["-T", "-x", "-oConnectTimeout=10", "-oClearAllForwardings=yes", "-oRemoteCommand=none"];
+/// What releases without `skep remote` print.
+const UNKNOWN_COMMAND: &str = "unknown command: skep remote";
+/// How much a login script may print.
+const NOISE_BYTES_MAX: u64 = 1 << 20;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An ssh process, which ends when this is dropped.
+pub(crate) struct Ssh {
+    child: Child,
+    /// At the end of stderr, whether it had [`UNKNOWN_COMMAND`].
+    is_old_release: Receiver<bool>,
+}
+
+impl Ssh {
+    /// Also returns a function that waits for the greeting. Its result is `None` if ssh ends first.
+    pub(crate) fn start(to: &Destination) -> Result<(Self, impl FnOnce() -> Result<Option<Connection>> + use<>)> {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", LOCAL_SCRIPT, "sh"]).args(OPTIONS);
+        command.args(to.user.iter().flat_map(|user| ["-l", user])).args(to.port.map(|port| format!("-p{port}")));
+        command.args(["--", &to.host, REMOTE_COMMAND]);
+        // ssh makes its stderr non-blocking, so it must not share ours.
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = spawned.context("cannot start ssh")?;
+        let (Some(stdin), Some(stdout), Some(stderr)) = (child.stdin.take(), child.stdout.take(), child.stderr.take())
+        else {
+            bail!("ssh has no pipes");
+        };
+        let (sender, is_old_release) = mpsc::channel();
+        thread::spawn(move || sender.send(forward_errors(BufReader::new(stderr))));
+        let greet = move || {
+            let mut stdout = BufReader::new(stdout);
+            Ok(read_greeting(&mut stdout)?.then(|| Connection::new(stdout, stdin)))
+        };
+        Ok((Self { child, is_old_release }, greet))
+    }
+
+    /// Why there was no greeting.
+    pub(crate) fn explain_exit(&mut self) -> anyhow::Error {
+        let status = wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok().flatten();
+        if self.is_old_release.recv_timeout(EXIT_TIMEOUT) == Ok(true) {
+            return anyhow!(
+                "it runs skep 0.2.0 or earlier, which does not support --host: run `skep swarm upgrade` there"
+            );
+        }
+        anyhow!(match status.and_then(|status| status.code()) {
+            Some(255) | None => "ssh cannot connect or log in",
+            Some(127) => "skep is not installed there: it is not in PATH, /usr/local/bin or /usr/bin",
+            Some(_) =>
+                "`skep remote` did not start: log in as root, or allow the account to run it with sudo and no password",
+        })
+    }
+
+    /// Lets ssh log out, after the connection was closed.
+    pub(crate) fn wait(mut self) {
+        wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok();
+    }
+}
+
+impl Drop for Ssh {
+    fn drop(&mut self) {
+        if let Ok(None) = self.child.try_wait() {
+            // With SIGTERM, a password prompt restores the terminal.
+            kill_process(Pid::from_child(&self.child), Signal::TERM).ok();
+            wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok();
+        }
+    }
+}
+
+/// Copies ssh's stderr to ours, except for the usage error of an old release. Returns whether it saw that error.
+fn forward_errors(mut errors: impl BufRead) -> bool {
+    let (mut line, mut is_old_release) = (Vec::new(), false);
+    while errors.by_ref().take(4096).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
+        is_old_release |= String::from_utf8_lossy(&line).contains(UNKNOWN_COMMAND);
+        if !is_old_release {
+            io::stderr().write_all(&line).ok();
+        }
+        line.clear();
+    }
+    is_old_release
+}
+
+/// Skips what login scripts print. Returns whether a greeting came.
+fn read_greeting(input: impl BufRead) -> Result<bool> {
+    let mut input = input.take(NOISE_BYTES_MAX);
+    for line in input.by_ref().split(b'\n') {
+        let line = String::from_utf8_lossy(&line?).into_owned();
+        let Some((protocol, version)) = line.split_once(GREETING).and_then(|(_, rest)| rest.split_once(' ')) else {
+            continue;
+        };
+        ensure!(
+            protocol.parse() == Ok(PROTOCOL),
+            "it runs skep {} with remote protocol {}, but this is skep {VERSION} with protocol {PROTOCOL}: use the \
+             client of the manager's release",
+            version.escape_debug(),
+            protocol.escape_debug()
+        );
+        return Ok(true);
+    }
+    ensure!(input.limit() > 0, "the account's login scripts print more than 1 MiB");
+    Ok(false)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_greeting_is_found_after_noise_and_another_protocol_is_refused() {
+        let text = format!("Welcome\nno newline{GREETING}{PROTOCOL} 9.9.9\nframes");
+        let mut rest = text.as_bytes();
+        assert!(read_greeting(&mut rest).unwrap());
+        assert_eq!(rest, b"frames");
+        assert!(!read_greeting(&b"Welcome\n"[..]).unwrap());
+        assert!(read_greeting(BufReader::new(io::repeat(b'x'))).is_err());
+        for protocol in [PROTOCOL - 1, PROTOCOL + 1] {
+            let error = read_greeting(format!("{GREETING}{protocol} 9.9.9\n").as_bytes()).unwrap_err().to_string();
+            assert!(error.contains("skep 9.9.9") && error.contains(VERSION), "{error}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The client's standard streams and terminal.
+
+use std::io::{self, IsTerminal, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use rustix::io::Errno;
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+
+use crate::message::{DISPLAY_VARIABLES, Start};
+
+/// Describes this process's streams and display settings, for a command.
+pub(crate) fn describe(arguments: Vec<String>) -> Start {
+    let variable = |name: &str| {
+        let value = std::env::var(name).ok().or_else(|| (name == "TZ").then(system_time_zone)?)?;
+        Some((name.to_owned(), value))
+    };
+    let identity = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).ok().map(|stat| (stat.st_dev, stat.st_ino));
+    let stdout = identity(io::stdout().as_fd()).filter(|(_, inode)| *inode != 0);
+    Start {
+        arguments,
+        variables: DISPLAY_VARIABLES.into_iter().filter_map(variable).collect(),
+        terminals: [io::stdin().is_terminal(), io::stdout().is_terminal(), io::stderr().is_terminal()],
+        size: size(),
+        merges_output: stdout.is_some() && stdout == identity(io::stderr().as_fd()),
+    }
+}
+
+fn system_time_zone() -> Option<String> {
+    Some(std::fs::read_link("/etc/localtime").ok()?.to_str()?.rsplit_once("zoneinfo/")?.1.to_owned())
+}
+
+/// Rows and columns, which are 0 without a terminal.
+pub(crate) fn size() -> (u16, u16) {
+    let size =
+        tcgetwinsize(io::stdout()).or_else(|_| tcgetwinsize(io::stdin())).or_else(|_| tcgetwinsize(io::stderr()));
+    size.map_or((0, 0), |size| (size.ws_row, size.ws_col))
+}
+
+/// Keeps stdin in raw mode until it is dropped.
+pub(crate) struct RawMode(Termios);
+
+impl RawMode {
+    pub(crate) fn enter() -> io::Result<Self> {
+        let before = tcgetattr(io::stdin())?;
+        let mut raw = before.clone();
+        raw.make_raw();
+        tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
+        Ok(Self(before))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        // A terminal that has hung up has no mode.
+        tcsetattr(io::stdin(), OptionalActions::Now, &self.0).ok();
+    }
+}
+
+/// An unbuffered standard stream that blocks, even if another program has set `O_NONBLOCK` on it.
+pub(crate) struct Blocking<F>(pub F);
+
+/// Sleeps, because poll(2) does not work on terminals on macOS.
+fn retry(mut call: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
+    loop {
+        match call() {
+            Err(Errno::AGAIN) => std::thread::sleep(std::time::Duration::from_millis(5)),
+            result => return Ok(result?),
+        }
+    }
+}
+
+impl<F: AsFd> Read for Blocking<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        retry(|| rustix::io::read(&self.0, &mut *buffer))
+    }
+}
+
+impl<F: AsFd> Write for Blocking<F> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        retry(|| rustix::io::write(&self.0, data))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,45 @@
+//! The child of `skep remote`, which runs the client's command.
+//!
+//! The arguments come over a socket, so they reach neither the process list nor the hidden commands.
+
+use std::ffi::OsString;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::sync::atomic::Ordering;
+
+use anyhow::{Context, Result};
+use rustix::process::{Signal, set_parent_process_death_signal};
+use skep_client::message::{self, Request};
+
+use super::policy::ParsedCommand;
+use super::requests;
+use crate::args::{Cli, Command, Global, service, stack, usage};
+use crate::commands;
+use crate::format::output;
+
+/// `skep remote --socket NAME`
+pub(crate) fn run_client_command(socket: &str, global: Global) -> Result<i32> {
+    // If the parent has died before this, the connection fails.
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    let address = SocketAddr::from_abstract_name(socket)?;
+    let parent = UnixStream::connect_addr(requests::PARENT.get_or_init(|| address));
+    let parent = parent.context("cannot reach `skep remote`")?;
+    let received: Vec<String> = message::receive(&parent)?;
+    let arguments: Vec<OsString> = ["skep".to_owned()].into_iter().chain(received).map(OsString::from).collect();
+    let (cli, matches) = match usage::parse_with_matches(&arguments) {
+        Ok(parsed) => parsed,
+        Err(usage) => return Ok(usage.print()),
+    };
+    let command = ParsedCommand::new(&matches);
+    command.check()?;
+    message::send(parent, &matches!(cli.command, Some(Command::Service(service::Command::Exec(_)))))?;
+    requests::WITH_REGISTRY_AUTH.store(command.is_set("with_registry_auth"), Ordering::Relaxed);
+    if command.reads_stdin() {
+        requests::call::<()>(&Request::Stdin)?;
+    }
+    if let Some(Command::Stack(stack::Command::Config(args))) = &cli.command {
+        let request = Request::StackConfig(requests::stack_files(&args.files), args.skip_interpolation);
+        return output::print_verbatim(&requests::call::<String>(&request)?).map(|()| 0);
+    }
+    commands::dispatch(Cli { global, ..cli })
+}

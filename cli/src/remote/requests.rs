@@ -1,0 +1,124 @@
+//! The user's files, variables, credentials and ports. Under `--host` they are the client's, and each request is a connection to
+//! the parent process, which relays it.
+
+use std::io::{self, Read, Write};
+use std::net::SocketAddr;
+use std::os::unix::net::{self, UnixStream};
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Result, ensure};
+use serde::de::DeserializeOwned;
+use skep_client::message::{self, Login, Request, StackFiles};
+use skep_compose::{Bundle, Loaded, Project};
+use skep_image::Credentials;
+
+use crate::args::stack::FileFlags;
+
+/// The socket of `skep remote`, in the process that runs a client's command.
+pub(super) static PARENT: OnceLock<net::SocketAddr> = OnceLock::new();
+/// Whether that command has `--with-registry-auth`.
+pub(super) static WITH_REGISTRY_AUTH: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process runs the command of a remote client.
+pub(crate) fn is_active() -> bool {
+    PARENT.get().is_some()
+}
+
+pub(crate) fn uses_client_credentials() -> bool {
+    WITH_REGISTRY_AUTH.load(Ordering::Relaxed)
+}
+
+/// Sends a request and its body. Returns the answer, and the stream for what follows it.
+fn exchange<T: DeserializeOwned>(request: &Request, body: &[u8]) -> io::Result<(T, UnixStream)> {
+    let mut stream = UnixStream::connect_addr(PARENT.get().ok_or(io::ErrorKind::NotConnected)?)?;
+    let sent = message::send(&stream, request).and_then(|()| stream.write_all(body));
+    let answer: Result<T, String> = sent
+        .and_then(|()| message::receive(&stream))
+        .map_err(|error| io::Error::other(format!("no valid answer from the client: {error}")))?;
+    Ok((answer.map_err(io::Error::other)?, stream))
+}
+
+pub(super) fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T> {
+    Ok(exchange(request, &[])?.0)
+}
+
+/// Reads at most `limit` bytes of a file that the user has named, with or without `--host`.
+pub(crate) fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
+    if is_active() {
+        let (size, stream) = exchange(&Request::ReadFile { path: path.as_ref().display().to_string(), limit }, &[])?;
+        return message::receive_bytes(stream, size);
+    }
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a text file that the user has named, with or without `--host`.
+pub(crate) fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    io::read_to_string(read_file(path, usize::MAX)?.as_slice())
+}
+
+/// One of the user's variables, with or without `--host`.
+#[allow(clippy::disallowed_methods, reason = "variables are read before anything is changed")]
+pub(crate) fn read_variable(name: &str) -> Option<String> {
+    if !is_active() {
+        return std::env::var(name).ok();
+    }
+    // The command must not go on as if the variable were unset.
+    call(&Request::Variable(name.to_owned())).unwrap_or_else(|error| {
+        eprintln!("Error: cannot read the variable {name}: {error}");
+        std::process::exit(1)
+    })
+}
+
+/// Replaces a file on the client with one that only its owner can read.
+pub(crate) fn write_private_file(path: &Path, bytes: &[u8]) -> Result<()> {
+    Ok(exchange::<()>(&Request::WriteFile { path: path.display().to_string(), size: bytes.len() }, bytes).map(drop)?)
+}
+
+/// Has the client load a stack's files, and prints the warnings.
+pub(crate) fn load_stack_project(flags: &FileFlags, name: &str) -> Result<Project> {
+    let Loaded { project, warnings } =
+        call::<Bundle>(&Request::Project(stack_files(flags), name.to_owned()))?.unpack()?;
+    ensure!(project.name == name, "the client sent the stack {}, not {name}", project.name);
+    crate::commands::compose::project::print_warnings(&warnings);
+    Ok(project)
+}
+
+pub(super) fn stack_files(flags: &FileFlags) -> StackFiles {
+    StackFiles { files: flags.compose_file.clone(), env_files: flags.env_file.clone(), profiles: flags.profile.clone() }
+}
+
+/// The client's credentials for a repository.
+pub(crate) fn find_credentials(registry: &str, repository: &str) -> Result<Option<Credentials>, String> {
+    let request = Request::Credentials(registry.to_owned(), repository.to_owned());
+    let optional = |token: String| (!token.is_empty()).then_some(token);
+    Ok(call::<Option<Login>>(&request).map_err(|error| error.to_string())?.map(|login| Credentials {
+        username: login.username,
+        password: login.password,
+        identity_token: optional(login.identity_token),
+        registry_token: optional(login.registry_token),
+    }))
+}
+
+/// Makes the client's terminal follow the mode of this process's. Does nothing without `--host`.
+pub(crate) fn set_raw_terminal(is_raw: bool) -> io::Result<()> {
+    if is_active() { call(&Request::RawTerminal(is_raw)) } else { Ok(()) }
+}
+
+/// Has the client listen on an address, and returns the bound one.
+pub(crate) fn listen(address: SocketAddr) -> io::Result<SocketAddr> {
+    call(&Request::Listen(address))
+}
+
+/// Waits for a connection to an address that [`listen`] has returned.
+pub(crate) fn accept(address: SocketAddr) -> io::Result<UnixStream> {
+    Ok(exchange::<()>(&Request::Accept(address), &[])?.1)
+}
+
+/// A stream to [`skep_client::images`]. A lost connection looks like its end.
+pub(crate) fn open_image_stream() -> Result<UnixStream> {
+    Ok(exchange::<()>(&Request::Images, &[])?.1)
+}

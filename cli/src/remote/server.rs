@@ -1,0 +1,221 @@
+//! `skep remote`: serves one client on stdin and stdout. Its command ends with the connection.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use nix::unistd::{Pid, geteuid};
+use skep_client::message::{self, Control, DISPLAY_VARIABLES, GREETING, PROTOCOL, Request, Start};
+use skep_client::{Connection, Stream, VERSION};
+use skep_engine::nodes::ListNodes;
+
+use super::stdio::{self, Terminals};
+use crate::context::{self, Node};
+use crate::{docker_host, failure};
+
+/// How long a manager has to answer before the client tries the next one.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between the signals that end a command whose client is gone.
+const STOP_INTERVAL: Duration = Duration::from_secs(2);
+
+struct Supervision {
+    is_connected: bool,
+    has_images: bool,
+}
+
+enum Event {
+    Control(Control),
+    Disconnected,
+    ImagesRequested,
+    /// The command is `service exec`. It forwards signals to its process, which without a terminal would otherwise run on.
+    ExecRequested,
+    /// The command has exited, and is not yet reaped, so its process ID is still safe to signal.
+    Exited,
+}
+
+/// `skep remote`
+pub(crate) fn serve(node: &Node) -> Result<i32> {
+    // With a forced command, this is what the key's holder tried to run.
+    let is_other_command = std::env::var("SSH_ORIGINAL_COMMAND").is_ok_and(|command| !command.contains("skep remote"));
+    ensure!(!is_other_command && !io::stdin().is_terminal(), "`skep remote` serves only `skep -H ssh://HOST COMMAND`");
+    if !geteuid().is_root() {
+        let error =
+            Command::new("sudo").arg("-n").arg(context::current_binary()?).args(std::env::args_os().skip(1)).exec();
+        return Err(error).context("swarm commands need root, and sudo cannot be started");
+    }
+    let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    output.write_all(format!("{GREETING}{PROTOCOL} {VERSION}\n").as_bytes())?;
+    let connection = Connection::new(io::stdin(), output);
+    let mut control = connection.open()?;
+    let streams = [connection.open()?, connection.open()?, connection.open()?];
+    loop {
+        match message::receive(&mut control) {
+            Ok(Control::Probe) => {
+                message::send(&mut control, &probe(node).map_err(|error| failure::format_error_chain(&error)))?;
+            }
+            Ok(Control::Start(start)) => return run_session(node, connection, control, streams, start),
+            Ok(_) => bail!("the client sent no command"),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => return Ok(1),
+            Err(error) => return Err(error).context("cannot read the client's command"),
+        }
+    }
+}
+
+fn probe(node: &Node) -> Result<()> {
+    let list = async { Ok(node.engine().swarm().await?.list_nodes(&ListNodes::default()).await.map(drop)?) };
+    context::block_on_current_thread(async {
+        tokio::time::timeout(PROBE_TIMEOUT, list)
+            .await
+            .ok()
+            .context("its agent does not answer, or reaches no leader")?
+    })
+}
+
+fn run_session(
+    node: &Node,
+    connection: Connection,
+    control: Stream,
+    streams: [Stream; 3],
+    start: Start,
+) -> Result<i32> {
+    let socket = format!("skep-remote-{:032x}", rand::random::<u128>());
+    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket)?)?;
+    let (mut child, terminals) = start_command(node, &socket, &start, streams).context("cannot start the command")?;
+    let pid = Pid::from_raw(child.id() as i32);
+    let (sender, events) = mpsc::channel();
+    watch(control.clone(), pid, &sender);
+    thread::spawn(move || {
+        if let Err(error) = relay_requests(&listener, pid, &start.arguments, &connection, &sender) {
+            eprintln!("Error: cannot relay the command's requests: {error}");
+            sender.send(Event::Disconnected).ok();
+        }
+    });
+    let Supervision { is_connected, has_images } = supervise(pid, &terminals, &events)?;
+    let status = child.wait()?;
+    if has_images && !status.success() {
+        super::images::remove_unfinished(node);
+    }
+    let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
+    // The client closes the connection when it has all the output.
+    let is_complete = is_connected
+        && message::send(control, &code).is_ok()
+        && events.iter().any(|event| matches!(event, Event::Disconnected));
+    Ok(i32::from(!is_complete))
+}
+
+/// Passes the client's events on until the command has exited, and ends the command when the client is gone.
+fn supervise(command: Pid, terminals: &Terminals, events: &Receiver<Event>) -> Result<Supervision> {
+    let mut state = Supervision { is_connected: true, has_images: false };
+    // By default only SIGKILL, because `service attach` would pass any other signal on to the task.
+    let mut stop_signals = [].iter();
+    loop {
+        let event = match state.is_connected {
+            true => events.recv()?,
+            false => events.recv_timeout(STOP_INTERVAL).unwrap_or(Event::Disconnected),
+        };
+        match event {
+            Event::Control(Control::Signal(name)) => kill(command, name.parse::<Signal>()?)?,
+            Event::Control(Control::Resize(rows, columns)) => {
+                terminals.resize(rows, columns)?;
+                kill(command, Signal::SIGWINCH)?;
+            }
+            Event::ImagesRequested => state.has_images = true,
+            Event::ExecRequested => stop_signals = [Signal::SIGHUP, Signal::SIGTERM].iter(),
+            Event::Disconnected | Event::Control(_) => {
+                state.is_connected = false;
+                kill(command, stop_signals.next().copied().unwrap_or(Signal::SIGKILL))?;
+            }
+            Event::Exited => return Ok(state),
+        }
+    }
+}
+
+fn start_command(node: &Node, socket: &str, start: &Start, streams: [Stream; 3]) -> Result<(Child, Terminals)> {
+    let [stdin, stdout, stderr] = streams;
+    let mut command = Command::new(context::current_binary()?);
+    command.args(node.child_process_flags()).args(["remote", "--socket", socket]).current_dir("/");
+    docker_host::force_local_target(&mut command);
+    for name in DISPLAY_VARIABLES {
+        // TZ can also be the path of a file.
+        let is_name = |value: &&String| !value.contains("..") && !value.starts_with(['/', ':']);
+        command.envs(start.variables.get(name).filter(is_name).map(|value| (name, value)));
+    }
+    let mut terminals = Terminals::default();
+    let (ours, input) = terminals.open_stream(start.terminals[0], true)?;
+    thread::spawn(move || stdio::forward_input(stdin, ours));
+    let mut open_output = |stream: Stream, is_terminal| {
+        let (ours, theirs) = terminals.open_stream(is_terminal, false)?;
+        // A pty ends with an error. When the client stops reading, the command gets a broken pipe.
+        thread::spawn(move || skep_client::copy(ours, stream).ok());
+        io::Result::Ok(theirs)
+    };
+    let output = open_output(stdout, start.terminals[1])?;
+    let errors = if start.merges_output { output.try_clone()? } else { open_output(stderr, start.terminals[2])? };
+    terminals.resize(start.size.0, start.size.1)?;
+    Ok((command.stdin(input).stdout(output).stderr(errors).spawn()?, terminals))
+}
+
+/// Turns the client's messages and the command's exit into events.
+fn watch(mut control: Stream, command: Pid, events: &Sender<Event>) {
+    let (messages, exit) = (events.clone(), events.clone());
+    thread::spawn(move || {
+        while let Ok(message) = message::receive(&mut control) {
+            messages.send(Event::Control(message)).ok();
+        }
+        messages.send(Event::Disconnected).ok();
+    });
+    thread::spawn(move || {
+        while waitid(Id::Pid(command), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(nix::Error::EINTR) {}
+        exit.send(Event::Exited).ok();
+    });
+}
+
+/// Sends the arguments over the command's first connection, and relays each further one to the client.
+fn relay_requests(
+    listener: &UnixListener,
+    command: Pid,
+    arguments: &[String],
+    connection: &Connection,
+    events: &Sender<Event>,
+) -> io::Result<()> {
+    // Any process can connect to an abstract socket.
+    let accept = || loop {
+        let (socket, _) = listener.accept()?;
+        if getsockopt(&socket, sockopt::PeerCredentials)?.pid() == command.as_raw() {
+            return io::Result::Ok(socket);
+        }
+    };
+    let first = accept()?;
+    message::send(&first, arguments)?;
+    // The answer says whether the command is `service exec`. There is none after a usage error.
+    if message::receive(first).unwrap_or(false) {
+        events.send(Event::ExecRequested).ok();
+    }
+    loop {
+        let (socket, connection, events) = (accept()?, connection.clone(), events.clone());
+        // The command reports a request that fails.
+        thread::Builder::new().spawn(move || relay_request(&socket, &connection, &events).ok())?;
+    }
+}
+
+fn relay_request(socket: &UnixStream, connection: &Connection, events: &Sender<Event>) -> io::Result<()> {
+    let request: Request = message::receive(socket)?;
+    if matches!(request, Request::Images) {
+        events.send(Event::ImagesRequested).ok();
+    }
+    let mut stream = connection.open()?;
+    message::send(&mut stream, &request)?;
+    skep_client::relay(&stream, socket, UnixStream::shutdown);
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! The standard streams of a client's command: a pty for each that is a terminal on the client, and otherwise a pipe.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::OwnedFd;
+
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use rustix::termios::{LocalModes, OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize};
+use skep_client::Stream;
+
+/// Ctrl-D, twice, because the first only ends an unfinished line.
+const END_OF_FILE: &[u8] = b"\x04\x04";
+
+/// The ptys of a command.
+#[derive(Default)]
+pub(super) struct Terminals(Vec<OwnedFd>);
+
+impl Terminals {
+    /// Returns our end of a stream, and the command's.
+    pub(super) fn open_stream(&mut self, is_terminal: bool, is_input: bool) -> io::Result<(File, OwnedFd)> {
+        if !is_terminal {
+            let (reader, writer) = io::pipe()?;
+            let (reader, writer) = (OwnedFd::from(reader), OwnedFd::from(writer));
+            return Ok(if is_input { (writer.into(), reader) } else { (reader.into(), writer) });
+        }
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let master = openpt(flags)?;
+        unlockpt(&master)?;
+        let slave = ioctl_tiocgptpeer(&master, flags)?;
+        // The client's terminal echoes and translates. Canonical mode remains, as only it can signal the end of input.
+        let mut modes = tcgetattr(&slave)?;
+        modes.make_raw();
+        modes.local_modes.insert(LocalModes::ICANON);
+        tcsetattr(&slave, OptionalActions::Now, &modes)?;
+        self.0.push(master.try_clone()?);
+        Ok((master.into(), slave))
+    }
+
+    pub(super) fn resize(&self, ws_row: u16, ws_col: u16) -> io::Result<()> {
+        let size = Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 };
+        Ok(self.0.iter().try_for_each(|master| tcsetwinsize(master, size))?)
+    }
+}
+
+/// Copies the client's stdin to the command.
+pub(super) fn forward_input(stream: Stream, mut input: File) {
+    match skep_client::copy(stream, &input) {
+        Ok(()) if input.is_terminal() => _ = input.write_all(END_OF_FILE),
+        Ok(()) => {}
+        // The pipe stays open until the command is killed. At its end, the command would store half of a secret.
+        Err(_) => std::mem::forget(input),
+    }
+}
