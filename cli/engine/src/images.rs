@@ -274,14 +274,6 @@ impl Engine {
         Ok(removed.into_iter().map(to_docker_deleted).collect())
     }
 
-    /// Removes images that no container uses.
-    ///
-    /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
-    pub fn prune_images(&self, request: &PruneImages) -> Result<PrunedImages> {
-        self.prune_images_except(request, None)
-    }
-
     /// As [`Self::prune_images`], but keeps the images for which `is_spared` holds.
     pub(crate) fn prune_images_except(
         &self,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use super::service::WaitLimits;
 use super::{ListFlags, TaskListFlags};
 
 /// `stack …`
@@ -15,6 +16,10 @@ pub(crate) enum Command {
     /// Deploy a new stack or update an existing stack
     #[command(visible_alias = "up")]
     Deploy(Deploy),
+    /// Show what differs between two releases of a stack
+    Diff(Diff),
+    /// List the releases of a stack
+    History(History),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(List),
@@ -25,6 +30,8 @@ pub(crate) enum Command {
     /// Remove one or more stacks
     #[command(visible_aliases = ["remove", "down"])]
     Rm(Remove),
+    /// Return a stack to an earlier release
+    Rollback(Rollback),
     /// List the services in the stack
     Services(Services),
 }
@@ -79,19 +86,31 @@ pub(crate) struct Deploy {
     /// Apply a plan saved by `stack plan --out`, if nothing has changed since
     #[arg(long, value_name = "file")]
     pub apply: Option<PathBuf>,
+    /// Wait for the release, and return the whole stack to its last good state if it fails
+    #[arg(long)]
+    pub atomic: bool,
+    /// Build the images of services with a "build" section, and deploy them without a registry
+    #[arg(long, conflicts_with_all = ["apply", "plan"])]
+    pub build: bool,
     /// Deploy only if the plan still matches this index from `stack plan`
     #[arg(long, value_name = "string")]
     pub check_index: Option<String>,
-    /// Exit immediately instead of waiting for the stack services to converge
-    #[arg(short, long, default_value = "true", num_args = 0..=1, require_equals = true,
-          default_missing_value = "true", action = clap::ArgAction::Set)]
-    pub detach: bool,
+    /// Exit immediately instead of waiting for the stack services to converge (default true)
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          action = clap::ArgAction::Set)]
+    pub detach: Option<bool>,
     /// Wait for the services to converge, and exit with 1 if an update is rolled back
     #[arg(long)]
     pub fail_on_rollback: bool,
     /// Output format for --plan ("pretty", "json")
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
     pub format: String,
+    /// Time limits.
+    #[command(flatten)]
+    pub limits: WaitLimits,
+    /// Describe the release in the stack's history
+    #[arg(short, long, value_name = "string")]
+    pub message: Option<String>,
     /// Show what would change without deploying
     #[arg(long)]
     pub plan: bool,
@@ -122,6 +141,85 @@ pub(crate) struct Plan {
     /// The stack
     #[arg(value_name = "STACK")]
     pub stack: String,
+}
+
+/// `stack history`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] STACK")]
+pub(crate) struct History {
+    /// Format output using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
+    #[arg(long, value_name = "string")]
+    pub format: Option<String>,
+    /// Do not truncate output
+    #[arg(long)]
+    pub no_trunc: bool,
+    /// Only display release numbers
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// The stack
+    #[arg(value_name = "STACK")]
+    pub stack: String,
+}
+
+/// `stack diff`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] STACK FROM [TO]")]
+pub(crate) struct Diff {
+    /// Format output ("pretty", "json")
+    #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
+    pub format: String,
+    /// The stack
+    #[arg(value_name = "STACK")]
+    pub stack: String,
+    /// The number of a release
+    #[arg(value_name = "FROM", value_parser = parse_release_number)]
+    pub from: u64,
+    /// The release to compare it with; the latest by default
+    #[arg(value_name = "TO", value_parser = parse_release_number)]
+    pub to: Option<u64>,
+}
+
+/// `stack rollback`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] STACK")]
+pub(crate) struct Rollback {
+    /// Exit immediately instead of waiting for the stack services to converge
+    #[arg(short, long)]
+    pub detach: bool,
+    /// Output format for --plan ("pretty", "json")
+    #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
+    pub format: String,
+    /// Time limits.
+    #[command(flatten)]
+    pub limits: WaitLimits,
+    /// Describe the rollback in the stack's history
+    #[arg(short, long, value_name = "string")]
+    pub message: Option<String>,
+    /// Show what would change without rolling back
+    #[arg(long)]
+    pub plan: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// Run the jobs that the rollback changes, such as migrations
+    #[arg(long)]
+    pub run_jobs: bool,
+    /// The release to return to; by default the last good one that differs from what runs
+    #[arg(long, value_name = "uint", value_parser = parse_release_number)]
+    pub to: Option<u64>,
+    /// Send registry authentication details to Swarm agents
+    #[arg(long)]
+    pub with_registry_auth: bool,
+    /// Also restore the values that the stack's secrets had
+    #[arg(long)]
+    pub with_secrets: bool,
+    /// The stack
+    #[arg(value_name = "STACK")]
+    pub stack: String,
+}
+
+fn parse_release_number(text: &str) -> Result<u64, &'static str> {
+    text.parse().ok().filter(|number| *number > 0).ok_or("use a release number from `skep stack history`")
 }
 
 /// `stack ls`
@@ -165,6 +263,12 @@ pub(crate) struct Remove {
     #[arg(short, long, default_value = "true", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", action = clap::ArgAction::Set)]
     pub detach: bool,
+    /// Do not ask before removing volumes
+    #[arg(short, long, requires = "volumes")]
+    pub force: bool,
+    /// Also remove the stack's volumes on all nodes, once its tasks have stopped
+    #[arg(short, long)]
+    pub volumes: bool,
     /// The stacks
     #[arg(required = true, value_name = "STACK")]
     pub stacks: Vec<String>,

@@ -95,6 +95,12 @@ impl Swarm {
         .await
     }
 
+    /// Removes a volume from a node, unless a container uses it or it has been created again.
+    pub(crate) async fn remove_volume_on_node(&self, node_id: &str, name: &str, created_at: &str) -> Result<()> {
+        let request = Request::RemoveVolume { name: name.to_owned(), created_at: created_at.to_owned() };
+        self.call_node(node_id.to_owned(), &request, PRUNE_TIMEOUT).await
+    }
+
     async fn list_mounted_volume_names(&self) -> Result<BTreeSet<String>> {
         let services = self.client().list_services(ListServicesRequest::default()).await?.services;
         let specs = services.into_iter().flat_map(|service| [service.spec, service.previous_spec]);

@@ -1,6 +1,10 @@
 //! Executes a manager's maintenance request on this node.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_runtime::config::{MountType, TASK_LABEL};
+use tokio::time::{Instant, sleep};
 
 use super::ServiceImages;
 use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
@@ -15,6 +19,10 @@ use crate::images::PruneImages;
 use crate::networks::PruneNetworks;
 use crate::usage::Kind;
 use crate::volumes::PruneVolumes;
+
+/// How long the containers of removed tasks may keep a volume in use.
+const TASK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Engine {
     /// Answers a request. `service_images` is awaited only if images are pruned, and just before that.
@@ -42,8 +50,38 @@ impl Engine {
             Request::Prune { selection, spared_volumes } => {
                 serde_json::to_vec(&self.prune_selection(selection.normalize()?, spared_volumes, service_images).await)
             }
+            Request::RemoveVolume { name, created_at } => {
+                self.wait_for_tasks_to_release(&name).await?;
+                run_blocking(move || engine.remove_volume_created_at(&name, &created_at)).await?;
+                serde_json::to_vec(&())
+            }
         };
         answer.map_err(|error| Error::new(ErrorKind::Internal, format!("cannot encode the answer: {error}")))
+    }
+
+    /// Also returns after a timeout: the removal then names the container.
+    async fn wait_for_tasks_to_release(&self, volume: &str) -> Result<()> {
+        let deadline = Instant::now() + TASK_REMOVAL_TIMEOUT;
+        while Instant::now() < deadline {
+            let engine = self.clone();
+            let mut tasks = run_blocking(move || Ok(engine.runtime()?.list(true)?)).await?;
+            tasks.retain(|container| container.labels.contains_key(TASK_LABEL));
+            let is_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if name == volume);
+            if !tasks.iter().flat_map(|container| &container.mounts).any(|mount| is_volume(&mount.kind)) {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    fn remove_volume_created_at(&self, name: &str, created_at: &str) -> Result<()> {
+        match self.inspect_volume(name) {
+            Ok(volume) if volume.created_at == created_at => self.remove_volume(name, false),
+            Ok(_) => Err(Error::conflict("it was created again after it was listed")),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     fn measure_volumes(&self, filters: &Filters) -> Result<Vec<Volume>> {

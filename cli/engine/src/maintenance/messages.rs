@@ -27,6 +27,8 @@ pub(super) enum Request {
     VolumeUsage { filters: Filters },
     /// Answered with a [`NodePrune`].
     Prune { selection: PruneSelection, spared_volumes: BTreeSet<String> },
+    /// Removes a volume if it is still the one that was created at that time. Answered with `null`.
+    RemoveVolume { name: String, created_at: String },
 }
 
 /// The disk usage of one node.

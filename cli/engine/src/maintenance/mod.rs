@@ -6,6 +6,7 @@
 
 mod fan_out;
 pub(crate) mod image_gc;
+mod image_prune;
 mod local;
 mod messages;
 mod service_images;

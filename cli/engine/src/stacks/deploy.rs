@@ -1,28 +1,30 @@
-//! Deploys a stack by applying its plan step by step.
+//! Deploys a stack by handing its plan to the leader as a release.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use prost::Message as _;
+use skep_cluster::api::{Release, ReleaseAction, ReleaseOptions, StartReleaseRequest};
 use skep_image::PullOptions;
 use tokio::time::Instant;
 
 use super::DeployStack;
-use super::dry_run::blob_update_request;
-use super::handover::early_releases;
+use super::desired::DesiredStack;
+use super::document::Document;
+use super::dry_run::REQUEST_BYTES_MAX;
+use super::history::OLD_MANAGERS;
 use super::plan::{Action, Kind, Plan, Step, StepRequest};
-use super::state::State;
+use super::stepwise::add_step_context_to_error;
 use crate::ErrorKind;
-use crate::blobs::NewVersion;
 use crate::client::Swarm;
-use crate::convert::service_to_docker::to_docker_service;
-use crate::docker::service::{Service, ServiceSpec};
 use crate::error::{Error, Result};
-use crate::services::image::Pinning;
-use crate::services::{UPDATE_ATTEMPTS_MAX, ValidatedSpec};
+
+const NETWORK_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+const TOO_LARGE: &str = "the stack's services, secrets and configs exceed the 7 MiB of a release";
 
 /// How long the tasks of a stack that was removed may take to leave its networks.
-const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A progress message about a step, worded like Docker's.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,12 +61,21 @@ pub struct Deployed {
     pub warnings: Vec<String>,
 }
 
+/// A deploy or rollback that has started.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct StartedRelease {
+    /// `None`, with a warning, if the swarm cannot store a release and all changes were made directly.
+    pub release: Option<Release>,
+    /// Its services and warnings.
+    pub deployed: Deployed,
+}
+
 impl Swarm {
-    /// Applies a plan, calling `tell` before each step. Changes that others made after planning are not overwritten.
+    /// [`Self::release_stack`] with default options.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] before anything is changed, if the swarm would reject a step. Later, any swarm error:
-    /// completed steps remain, and a repeated deploy resumes from there.
+    /// As [`Self::release_stack`].
     pub async fn deploy_stack(
         &self,
         plan: Plan,
@@ -72,191 +83,104 @@ impl Swarm {
         registries: &PullOptions,
         tell: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
-        if let Some((step, words)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
-            return Err(add_step_context_to_error(Error::bad_argument(words), step));
-        }
-        let mut releases = early_releases(&plan);
-        let stack = plan.stack;
-        let (before, services): (Vec<Step>, Vec<Step>) =
-            plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
-        let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
-        for step in before {
-            let changed = self.apply_resource_step(&step, &services, tell).await;
-            deployed.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
-        }
-        if services.is_empty() && !how.with_registry_auth {
-            return Ok(deployed);
-        }
-        // With the ids of what was just made.
-        let state = self.fetch_stack_state(&stack).await?;
-        let pinning = Pinning { as_named: true, with_auth: how.with_registry_auth, ..Pinning::default() };
-        let mut released = BTreeMap::new();
-        for mut step in services {
-            for release in releases.remove(&step.name).unwrap_or_default() {
-                tell(StepNotice::new("Moving routes from", Kind::Service, release.service.name()));
-                let done = self.release_routes(&release.service.id, &release.routes).await;
-                done.map_err(|error| add_step_context_to_error(error, &step))?;
-                released.insert(release.service.id, release.service.spec);
-            }
-            if let StepRequest::Service(_, Some(planned)) = &mut step.asked
-                && let Some(spec) = released.remove(&planned.id)
-            {
-                planned.spec = spec;
-            }
-            let made = self.apply_service_step(&step, &state, registries, pinning, tell).await;
-            let (id, warnings) = made.map_err(|error| add_step_context_to_error(error, &step))?;
-            deployed.warnings.extend(warnings);
-            deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
-        }
-        if how.with_registry_auth {
-            for name in &plan.unchanged {
-                self.renew_credentials(name, registries).await?;
-            }
-        }
-        Ok(deployed)
+        Ok(self.release_stack(plan, how, &ReleaseOptions::default(), registries, tell).await?.deployed)
     }
 
-    /// Applies a network, secret or config step; returns the services that get a new version of it. Services changed
-    /// `later` get it in that same update, so that a rollback returns to the previous deployment and not to half of
-    /// this one.
-    async fn apply_resource_step(
+    /// Starts the release of a plan, and calls `report` for each step. The leader updates each service once its
+    /// dependencies are met. The plan, not `options`, determines whether it is a rollback.
+    ///
+    /// # Errors
+    /// [`ErrorKind::BadArgument`] if the swarm rejects a step, [`ErrorKind::OutOfSequence`] if the stack has changed
+    /// since it was planned, [`ErrorKind::NotSupported`] if an option needs a release that the swarm cannot store.
+    pub async fn release_stack(
         &self,
-        step: &Step,
-        later: &[Step],
-        tell: &mut dyn FnMut(StepNotice),
-    ) -> Result<Vec<String>> {
-        match &step.asked {
-            StepRequest::Network(request) => {
-                tell(StepNotice::new("Creating", Kind::Network, &step.name));
-                // The managers wait a while each time for one with its addresses that is being removed.
-                let deadline = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
-                while let Err(error) = self.engine().create_network(request).await {
-                    if error.kind() != ErrorKind::InUse || Instant::now() > deadline {
-                        return Err(error);
-                    }
-                }
-            }
-            StepRequest::Blob(kind, spec, None) => {
-                tell(StepNotice::new("Creating", step.kind, &step.name));
-                self.create_blob(*kind, spec).await?;
-            }
-            StepRequest::Blob(kind, spec, Some(present)) => {
-                let mut request = blob_update_request(*kind, present, spec)?;
-                request.except_service_ids.extend(later.iter().filter_map(|step| match &step.asked {
-                    StepRequest::Service(_, Some(present)) => Some(present.id.clone()),
-                    _ => None,
-                }));
-                let version = NewVersion::from(self.client().update_blob(request).await?);
-                if step.action == Action::Update || Some(version.number) != present.content_version {
-                    tell(StepNotice::new("Updating", step.kind, &step.name));
-                }
-                return Ok(version.services);
-            }
-            StepRequest::Service(..) | StepRequest::Removal(_) | StepRequest::Nothing => {}
-        }
-        Ok(Vec::new())
-    }
-
-    /// Makes, changes or removes a service; returns its id, if its tasks are to be waited for.
-    async fn apply_service_step(
-        &self,
-        step: &Step,
-        state: &State,
+        plan: Plan,
+        how: DeployStack,
+        options: &ReleaseOptions,
         registries: &PullOptions,
-        pinning: Pinning,
-        tell: &mut dyn FnMut(StepNotice),
-    ) -> Result<(Option<String>, Vec<String>)> {
-        let (asked, planned) = match &step.asked {
-            StepRequest::Service(asked, planned) => (asked, planned),
-            StepRequest::Removal(id) => {
-                tell(StepNotice::new("Removing", Kind::Service, &step.name));
-                return match self.remove_service(id).await {
-                    // Another client may have removed it meanwhile.
-                    Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-                    _ => Ok((None, Vec::new())),
-                };
+        report: &mut dyn FnMut(StepNotice),
+    ) -> Result<StartedRelease> {
+        if let Some((step, reason)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
+            return Err(add_step_context_to_error(Error::bad_argument(reason), step));
+        }
+        let obstacle = match self.try_release(&plan, how, options, registries).await? {
+            Ok(started) => {
+                plan.steps.iter().filter_map(notice_of).for_each(report);
+                return Ok(started);
             }
-            // Its secret or config has replaced its tasks.
-            StepRequest::Nothing | StepRequest::Network(_) | StepRequest::Blob(..) => return Ok((None, Vec::new())),
+            Err(obstacle) => obstacle,
         };
-        let mut asked: ServiceSpec = (**asked).clone();
-        state.resolve_names_to_ids(&mut asked);
-        let Some(planned) = planned else {
-            tell(StepNotice::new("Creating", Kind::Service, &step.name));
-            let made = self.create_without_volume_warnings(ValidatedSpec::new(&asked)?, registries, pinning).await?;
-            return Ok((Some(made.id), made.warnings.unwrap_or_default()));
+        let features = [
+            ("a rollback", plan.rollback.is_some()),
+            ("--atomic", options.atomic),
+            ("--message", !options.message.is_empty()),
+        ];
+        if let Some((feature, _)) = features.iter().find(|(_, is_used)| *is_used) {
+            return Err(Error::new(ErrorKind::NotSupported, format!("{feature} is not possible, because {obstacle}")));
+        }
+        let mut deployed = self.deploy_stepwise(plan, how, registries, report).await?;
+        deployed.warnings.push(format!("this deploy is not in the stack's history, because {obstacle}"));
+        Ok(StartedRelease { release: None, deployed })
+    }
+
+    /// The inner error says why the swarm cannot store this release.
+    async fn try_release(
+        &self,
+        plan: &Plan,
+        how: DeployStack,
+        options: &ReleaseOptions,
+        registries: &PullOptions,
+    ) -> Result<Result<StartedRelease, &'static str>> {
+        let Some(document) = &plan.document else { return Ok(Err("its plan does not describe a whole stack")) };
+        let history = match self.list_releases(&plan.stack).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Err(OLD_MANAGERS)),
+            listed => listed?,
         };
-        tell(StepNotice::new("Updating", Kind::Service, &step.name));
-        let mut attempt = 0;
+        // First, or the release would take these updates for somebody else's.
+        for name in plan.unchanged.iter().filter(|_| how.with_registry_auth) {
+            self.renew_credentials(name, registries).await?;
+        }
+        let (mut request, warnings) =
+            self.build_release_request(plan, options, how.with_registry_auth, registries).await?;
+        request.document = document.encode()?;
+        if history.is_empty() {
+            let state = self.fetch_stack_state(&plan.stack).await?;
+            if !state.services.is_empty() {
+                request.baseline_document = Document::new(&DesiredStack::default(), &state, &[]).encode()?;
+            }
+        }
+        if request.encoded_len() > REQUEST_BYTES_MAX {
+            return Ok(Err(TOO_LARGE));
+        }
+        let release = self.submit_release(request, plan.steps.iter().any(|step| step.kind == Kind::Network)).await?;
+        let changed =
+            release.services.iter().filter(|it| matches!(it.action(), ReleaseAction::Create | ReleaseAction::Update));
+        let services = changed.map(|service| service.service_id.clone()).collect();
+        let deployed = Deployed { services, unchanged: plan.unchanged.clone(), warnings };
+        Ok(Ok(StartedRelease { release: Some(release), deployed }))
+    }
+
+    /// Retries while a network that is being removed still holds the addresses of a new one.
+    async fn submit_release(&self, request: StartReleaseRequest, creates_networks: bool) -> Result<Release> {
+        let deadline = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
         loop {
-            attempt += 1;
-            let service = self.find_service(&planned.id).await?;
-            let version = expected_service_version(planned, Some(&to_docker_service(&service, None)));
-            let (spec, warnings) = self.prepare_replacement(&service, &asked, registries, pinning).await?;
-            match self.submit_replacement(&service, version, spec).await {
-                // The managers write to a service after an earlier step has changed a route to it.
-                Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                submitted => return submitted.map(|()| (Some(service.id), warnings)),
+            match self.client().start_release(request.clone()).await {
+                Err(error) if creates_networks && error.kind() == ErrorKind::InUse && Instant::now() < deadline => {
+                    tokio::time::sleep(NETWORK_RETRY_INTERVAL).await;
+                }
+                started => return Ok(started?),
             }
         }
     }
 }
 
-/// The version to send with a service update. It is the planned one, so that the managers reject the update if others
-/// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
-fn expected_service_version(planned: &Service, present: Option<&Service>) -> u64 {
-    let asked = |service: &Service| {
-        let mut spec = service.spec.clone();
-        if let Some(container) = &mut spec.task_template.container_spec {
-            let files = container.secrets.iter_mut().chain(&mut container.configs).flatten();
-            files.for_each(|file| file.content_version = None);
-        }
-        spec
-    };
-    present.filter(|present| asked(present) == asked(planned)).unwrap_or(planned).version.index
-}
-
-/// Adds Docker's message for a failed step to an error.
-fn add_step_context_to_error(error: Error, step: &Step) -> Error {
+/// `None` for a service outside the file, which only follows a secret or config.
+fn notice_of(step: &Step) -> Option<StepNotice> {
     let verb = match step.action {
-        Action::Create => "create",
-        Action::Remove => "remove",
-        Action::Update | Action::Replace | Action::Compare => "update",
+        Action::Create => "Creating",
+        Action::Remove => "Removing",
+        Action::Update | Action::Replace | Action::Compare => "Updating",
     };
-    error.because(format!("failed to {verb} {} {}", step.kind.word(), step.name))
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::blobs::BlobKind;
-    use crate::docker::blob::{Blob, BlobSpec, Data};
-    use crate::docker::service::Version;
-
-    #[test]
-    fn what_others_have_changed_since_is_not_overwritten() {
-        let service = |index: u64, image: &str, content: u64| {
-            let config = json!({ "ConfigID": "c", "ContentVersion": content });
-            let container = json!({ "Image": image, "Configs": [config] });
-            let spec = json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": container } });
-            Service { version: Version { index }, spec: serde_json::from_value(spec).unwrap(), ..Service::default() }
-        };
-        let planned = service(7, "a", 1);
-        assert_eq!(
-            expected_service_version(&planned, Some(&service(9, "a", 2))),
-            9,
-            "another config is no change of the service"
-        );
-        assert_eq!(expected_service_version(&planned, Some(&service(9, "b", 1))), 7);
-        assert_eq!(expected_service_version(&planned, None), 7);
-
-        let present = Blob { id: "s".to_owned(), version: Version { index: 5 }, ..Blob::default() };
-        let spec = |text: &str| BlobSpec { data: Some(Data(text.as_bytes().to_vec())), ..BlobSpec::default() };
-        let request = blob_update_request(BlobKind::Secret, &present, &spec("word")).unwrap();
-        assert_eq!((request.r#ref.as_str(), request.seen_version), ("s", 5));
-        assert!(blob_update_request(BlobKind::Secret, &present, &spec("")).is_err(), "it would keep what it holds");
-    }
+    let is_follower = step.kind == Kind::Service && matches!(step.asked, StepRequest::Nothing);
+    (!is_follower).then(|| StepNotice::new(verb, step.kind, &step.name))
 }

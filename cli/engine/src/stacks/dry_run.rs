@@ -18,8 +18,8 @@ use crate::error::{Error, Result};
 use crate::services::{ListServices, compare};
 use crate::{ErrorKind, blobs, networks};
 
-/// Managers accept 8 MiB per request. A plan's steps are applied one by one, so their total may be larger.
-const BYTES_MAX: usize = 7 << 20;
+/// Managers accept 8 MiB per request. A larger plan is applied step by step.
+pub(super) const REQUEST_BYTES_MAX: usize = 7 << 20;
 
 impl Swarm {
     /// Records why each step would be rejected, and the effects of changed secrets and configs.
@@ -69,7 +69,7 @@ impl Swarm {
             return Ok(());
         }
         let request = TryChangesRequest { trials };
-        if request.encoded_len() > BYTES_MAX {
+        if request.encoded_len() > REQUEST_BYTES_MAX {
             let words = "the plan is too large to be tried: rejected steps and changed secrets and configs will only \
                          show when it is applied";
             plan.warnings.push(words.to_owned());
@@ -114,8 +114,8 @@ impl Swarm {
 /// [`ErrorKind::BadArgument`].
 pub(super) fn blob_update_request(kind: BlobKind, present: &Blob, spec: &BlobSpec) -> Result<UpdateBlobRequest> {
     let request = blobs::to_update_request(kind, present, present.version.index, spec)?;
-    // Empty data would mean "keep the current content".
-    match request.data.is_empty() {
+    // Empty data would mean "keep the current content", which only a rollback requests.
+    match request.data.is_empty() && spec.data.is_some() {
         true => Err(Error::bad_argument(format!("{kind} data must be larger than 0 bytes"))),
         false => Ok(request),
     }
@@ -146,6 +146,7 @@ fn step_to_change(
         }
         StepRequest::Service(spec, None) => Some(compare::to_service_change(None, spec)?),
         StepRequest::Removal(id) => Some(Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() })),
+        StepRequest::Nothing if step.kind != Kind::Service => None,
         StepRequest::Service(_, Some(_)) | StepRequest::Nothing => {
             changed.get(step.name.as_str()).map(|(id, spec)| compare::to_service_change(Some(id), spec)).transpose()?
         }

@@ -20,8 +20,8 @@ const FORMAT: u32 = 1;
 /// The header common to all format versions.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct FormatHeader {
-    format: u32,
+pub(super) struct FormatHeader {
+    pub(super) format: u32,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,11 +50,11 @@ struct Content {
 }
 
 /// Selects either the secrets or the configs.
-fn filter_by_blob_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
+pub(super) fn filter_by_blob_kind<T: Clone>(all: &[(BlobKind, T)], kind: BlobKind) -> Vec<T> {
     all.iter().filter(|(other, _)| *other == kind).map(|(_, one)| one.clone()).collect()
 }
 
-fn tag_by_kind<T>(secrets: Vec<T>, configs: Vec<T>) -> Vec<(BlobKind, T)> {
+pub(super) fn tag_by_kind<T>(secrets: Vec<T>, configs: Vec<T>) -> Vec<(BlobKind, T)> {
     let secrets = secrets.into_iter().map(|one| (BlobKind::Secret, one));
     secrets.chain(configs.into_iter().map(|one| (BlobKind::Config, one))).collect()
 }
@@ -122,7 +122,7 @@ impl Prepared {
             external_blobs: tag_by_kind(content.external_secrets, content.external_configs),
             warnings: content.warnings,
         };
-        Ok((Self { stack: content.stack, prune: content.prune, wanted }, content.index))
+        Ok((Self { stack: content.stack, prune: content.prune, wanted, rollback: None }, content.index))
     }
 }
 
@@ -145,8 +145,12 @@ mod tests {
 
     #[test]
     fn what_is_read_is_what_was_shown() {
-        let prepared =
-            Prepared { stack: "app".to_owned(), prune: true, wanted: build_desired_stack(&project(FILE)).unwrap() };
+        let prepared = Prepared {
+            stack: "app".to_owned(),
+            prune: true,
+            rollback: None,
+            wanted: build_desired_stack(&project(FILE)).unwrap(),
+        };
         let shown = planned(&prepared);
         let (read, index) = Prepared::read(&prepared.to_plan_file(&shown).unwrap()).unwrap();
         assert_eq!((index.as_str(), planned(&read).index.as_str()), (shown.index.as_str(), shown.index.as_str()));
@@ -156,8 +160,12 @@ mod tests {
 
     #[test]
     fn what_is_damaged_or_of_another_format_is_not_carried_out() {
-        let prepared =
-            Prepared { stack: "app".to_owned(), prune: false, wanted: build_desired_stack(&project(FILE)).unwrap() };
+        let prepared = Prepared {
+            stack: "app".to_owned(),
+            prune: false,
+            rollback: None,
+            wanted: build_desired_stack(&project(FILE)).unwrap(),
+        };
         let text = prepared.to_plan_file(&planned(&prepared)).unwrap();
         let refusal = |text: &str| Prepared::read(text).map(drop).unwrap_err().to_string();
         for damaged in [text.replace("nginx", "mginx"), text.split_at(text.len() / 2).0.to_owned(), String::new()] {

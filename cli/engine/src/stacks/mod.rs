@@ -1,10 +1,9 @@
-//! Stacks: deploys a Compose file to the swarm. A plan is computed first, then applied step by step.
+//! Stacks: deploys a Compose file to the swarm. A plan is computed first, then handed to the leader as a release.
 //!
 //! ```text
-//! Project ─ wanted ─┐
-//!            │      ├─ plan (pure) ─ steps ─ trial ─ deploy
-//!           file    │
-//! swarm ── state ───┘
+//! Project, saved plan, or a release's document ─ desired ─┐
+//!                                                         ├─ plan (pure) ─ dry run ─ release
+//!                                          swarm ─ state ─┘
 //! ```
 //!
 //! Names and labels are Docker's, so that other tools find the stack.
@@ -18,41 +17,60 @@ mod backups;
 mod deploy;
 mod desired;
 mod devices;
+mod diff;
+mod document;
 mod dry_run;
 mod extensions;
 mod file;
 mod handover;
+mod history;
 mod names;
 mod order;
 mod plan;
 mod privileges;
+mod release_request;
 mod remove;
 mod renamed_volumes;
+mod retry;
+mod rollback;
+mod rollback_checks;
+#[cfg(test)]
+mod rollback_tests;
 #[cfg(test)]
 mod round_trip_tests;
 mod routes;
 mod single_service;
 mod spec;
 mod state;
+mod stepwise;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use skep_cluster::api::{
+    Release, ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseOptions, ReleaseService, ReleaseStage,
+    ReleaseState,
+};
 use skep_image::PullOptions;
 
 use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::compose::shared::invalid_project_error;
+use crate::docker::service::Platform;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::images::{PlatformChoice, PullPolicy};
 use crate::services::ListServices;
+use crate::services::compare::PinnedImage;
 
 #[allow(deprecated)]
 pub use self::deploy::Told;
-pub use self::deploy::{Deployed, StepNotice};
+pub use self::deploy::{Deployed, StartedRelease, StepNotice};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
 pub use self::remove::RemovedStack;
+pub use self::rollback::RollBackStack;
 pub use self::routes::validate_routes;
+pub use self::volumes::{StackVolume, StackVolumes};
 
 /// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -104,12 +122,24 @@ pub struct Prepared {
     stack: String,
     prune: bool,
     wanted: desired::DesiredStack,
+    rollback: Option<rollback::Rollback>,
 }
 
 impl Prepared {
     /// The stack's name.
     pub fn stack(&self) -> &str {
         &self.stack
+    }
+}
+
+/// An image that was built for a deploy, and that a node has.
+#[derive(Debug, Clone)]
+pub struct BuiltImage(PinnedImage);
+
+impl BuiltImage {
+    /// `pinned` is its name with a digest.
+    pub fn new(pinned: String, platforms: Vec<Platform>) -> Self {
+        Self(PinnedImage { name: pinned, platforms, warning: None })
     }
 }
 
@@ -175,24 +205,51 @@ impl Swarm {
         how: DeployStack,
         registries: &PullOptions,
     ) -> Result<Prepared> {
+        self.prepare_stack_with_images(project, how, registries, &BTreeMap::new()).await
+    }
+
+    /// As [`Self::prepare_stack`], but uses `images`, which are keyed by the services' names in the file, as they are.
+    /// Other services that name the same image get it too.
+    ///
+    /// # Errors
+    /// As [`Self::prepare_stack`].
+    pub async fn prepare_stack_with_images(
+        &self,
+        project: &skep_compose::Project,
+        how: DeployStack,
+        registries: &PullOptions,
+        images: &BTreeMap<String, BuiltImage>,
+    ) -> Result<Prepared> {
         check_name(&project.name)?;
         let mut wanted = desired::build_desired_stack(project)?;
         let state = self.fetch_stack_state(&project.name).await?;
         // Fail before waiting for a registry.
         state.require_external_objects_exist(&wanted)?;
         self.check_renamed_volumes(project, &mut wanted, &state, how.prune).await?;
-        self.require_built_images_exist(project).await?;
+        self.require_built_images_exist(project, images).await?;
+        let mut pinned = BTreeMap::new();
+        for (key, service) in &project.services {
+            let Some(BuiltImage(image)) = images.get(key) else { continue };
+            pinned.insert(spec::image_name(project, key, service), image.clone());
+            let unbuilt = spec::unbuilt_image_warning(project, key).to_string();
+            wanted.warnings.retain(|warning| *warning != unbuilt);
+        }
         let misplaced = routes::misplaced_label_warnings(project);
         if !misplaced.is_empty() && self.reads_traefik_labels().await? {
             wanted.warnings.extend(misplaced);
         }
-        self.pin_stack_images(&mut wanted, &state, how.resolve, registries).await?;
-        Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted })
+        self.pin_stack_images(&mut wanted, &state, how.resolve, pinned, registries).await?;
+        Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted, rollback: None })
     }
 
     /// Rejects services that have only `build` if their image is missing on this host.
-    async fn require_built_images_exist(&self, project: &skep_compose::Project) -> Result<()> {
-        let built = project.services.iter().filter(|(_, service)| service.image.is_none());
+    async fn require_built_images_exist(
+        &self,
+        project: &skep_compose::Project,
+        images: &BTreeMap<String, BuiltImage>,
+    ) -> Result<()> {
+        let built =
+            project.services.iter().filter(|(key, service)| service.image.is_none() && !images.contains_key(*key));
         let built: Vec<(String, String)> =
             built.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
         let engine = self.engine().clone();
@@ -207,7 +264,9 @@ impl Swarm {
         match missing.await? {
             None => Ok(()),
             Some((key, image)) => {
-                let words = format!("a swarm builds nothing, and {image} is not here: run `skep compose build` first");
+                let words = format!(
+                    "a swarm builds nothing, and {image} is not here: run `skep compose build` first, or deploy with --build"
+                );
                 Err(invalid_project_error(project.key_error(&["services", &key, "build"], words)))
             }
         }
@@ -219,13 +278,16 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`] for a missing external resource. Steps that the managers would reject are
     /// recorded in the plan.
     pub async fn plan_stack(&self, prepared: &Prepared) -> Result<Plan> {
-        let state = self.fetch_stack_state(&prepared.stack).await?;
+        let mut state = self.fetch_stack_state(&prepared.stack).await?;
         state.require_external_objects_exist(&prepared.wanted)?;
-        let mut plan = plan::build_stack_plan(&prepared.stack, prepared.wanted.clone(), &state, prepared.prune)?;
+        let mut plan = plan::build_release_plan(prepared, &mut state)?;
+        if prepared.rollback.is_none() {
+            self.plan_retries(&mut plan).await?;
+        }
         // Another secret or config replaces tasks, too.
         self.dry_run_plan(&mut plan).await?;
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
-        plan.warnings.extend(plan.changed.values().filter_map(plan::job_rerun_warning));
+        plan.add_job_warnings();
         for step in &plan.steps {
             let is_new =
                 |grant: &&String| privileges::IGNORED_BY_DOCKER.contains(&grant.split(':').next().unwrap_or_default());

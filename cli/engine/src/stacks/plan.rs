@@ -8,8 +8,10 @@ use skep_image::Digest;
 
 use super::addresses::reserve_static_addresses;
 use super::desired::DesiredStack;
+use super::document::Document;
+use super::rollback::Rollback;
 use super::state::{State, belongs_to_stack};
-use super::{order, privileges};
+use super::{Prepared, order, privileges};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::compose::drift;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -49,6 +51,11 @@ pub struct Plan {
     /// The requests for the `unchanged` services, in case a secret or a config changes them after all.
     #[serde(skip)]
     pub(super) dormant: BTreeMap<String, StepRequest>,
+    /// What the release stores; `None` unless the plan is for a whole stack.
+    #[serde(skip)]
+    pub(super) document: Option<Document>,
+    #[serde(skip)]
+    pub(super) rollback: Option<Rollback>,
 }
 
 /// One object that is made, changed or removed.
@@ -237,6 +244,21 @@ impl Plan {
         order::sort_plan_steps(self);
     }
 
+    /// Says which jobs run again, or which a rollback restores without running them.
+    pub(super) fn add_job_warnings(&mut self) {
+        if self.rollback.as_ref().is_none_or(|rollback| rollback.run_jobs) {
+            return self.warnings.extend(self.changed.values().filter_map(job_rerun_warning));
+        }
+        for step in &mut self.steps {
+            if matches!(&step.asked, StepRequest::Service(spec, _) if is_job(spec) && spec.schedule.is_none()) {
+                self.warnings.push(format!("{} is a job: it does not run again without --run-jobs", step.name));
+                if step.action == Action::Replace {
+                    (step.action, step.tasks) = (Action::Update, Vec::new());
+                }
+            }
+        }
+    }
+
     /// Records the tasks to replace, keyed by service name.
     pub(super) fn set_replaced_tasks(&mut self, mut replaced: BTreeMap<String, Vec<String>>) {
         let specs: BTreeMap<_, _> = self.changed.values().map(|spec| (spec.name.as_deref(), spec)).collect();
@@ -261,8 +283,21 @@ pub(super) fn job_rerun_warning(spec: &ServiceSpec) -> Option<String> {
     (is_job(spec) && spec.schedule.is_none()).then(|| format!("{name} is a job: it runs again"))
 }
 
-fn is_job(spec: &ServiceSpec) -> bool {
+pub(super) fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()
+}
+
+/// Plans a deploy or a rollback, with the document of its release.
+pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Result<Plan> {
+    let restored = prepared.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
+    let mut plan = build_stack_plan(&prepared.stack, prepared.wanted.clone(), state, prepared.prune)?;
+    if let Some(rollback) = &prepared.rollback {
+        plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
+        plan.steps.splice(..0, restored);
+    }
+    let removed = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
+    let document = Document::new(&prepared.wanted, state, &Vec::from_iter(removed));
+    Ok(Plan { document: Some(document), rollback: prepared.rollback.clone(), ..plan })
 }
 
 /// Computes the steps that deploy a stack.
@@ -277,11 +312,8 @@ pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &St
     let mut plan = Plan {
         stack: stack.to_owned(),
         index: compute_plan_hash(stack, &wanted, &left, state),
-        steps: Vec::new(),
-        unchanged: Vec::new(),
         warnings: wanted.warnings,
-        changed: BTreeMap::new(),
-        dormant: BTreeMap::new(),
+        ..Plan::default()
     };
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
     for mut request in wanted.networks {
@@ -332,7 +364,7 @@ pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &St
     Ok(plan)
 }
 
-fn new_step(kind: Kind, name: String, action: Action, asked: StepRequest) -> Step {
+pub(super) fn new_step(kind: Kind, name: String, action: Action, asked: StepRequest) -> Step {
     let (changes, tasks) = (Vec::new(), Vec::new());
     Step {
         kind,
@@ -409,7 +441,7 @@ fn build_service_update_step(
 }
 
 /// The fields that differ, each with its path.
-fn diff_json(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>) {
+pub(super) fn diff_json(path: &str, before: &Value, after: &Value, found: &mut Vec<Change>) {
     match (before, after) {
         (before, after) if before == after => {}
         (Value::Object(old), Value::Object(new)) => {

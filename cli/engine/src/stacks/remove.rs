@@ -1,9 +1,9 @@
-//! `stack rm`: removes a stack's services, secrets, configs and networks.
+//! `stack rm`: removes a stack's releases, services, secrets, configs and networks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_cluster::api::{ListNodesRequest, ListTasksRequest};
+use skep_cluster::api::{ListNodesRequest, ListTasksRequest, RemoveReleasesRequest};
 use skep_cluster::model::{Node, Task};
 
 use super::deploy::StepNotice;
@@ -34,18 +34,26 @@ pub struct RemovedStack {
 }
 
 impl Swarm {
-    /// Removes all of a stack's objects and reports each to `tell`. Services go first; their tasks stop in the
-    /// background.
+    /// Removes all of a stack's objects and reports each to `tell`. Its history is deleted too. The tasks stop in
+    /// the background.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
     pub async fn remove_stack(&self, stack: &str, tell: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
         let mut removed = RemovedStack::default();
+        // First, or a running release could create services again.
+        match self.client().remove_releases(RemoveReleasesRequest { stack: stack.to_owned() }).await {
+            Err(error) if error.kind() != ErrorKind::NotSupported => return Err(error.into()),
+            _ => {}
+        }
         for service in self.list_services(&ListServices { filters: stack_filters(stack) }).await? {
             tell(StepNotice::new("Removing", Kind::Service, service.name()));
             removed.record_result(self.remove_service(&service.id).await);
             removed.services.push(service.id);
         }
+        // The tasks of `service run` hold their service's secrets and networks.
+        let one_off_jobs = self.remove_one_off_jobs(&removed.services).await?;
+        removed.services.extend(one_off_jobs);
         for (kind, word) in [(BlobKind::Secret, Kind::Secret), (BlobKind::Config, Kind::Config)] {
             for blob in self.list_blobs(kind, &ListBlobs { filters: stack_filters(stack) }).await? {
                 tell(StepNotice::new("Removing", word, blob.name()));

@@ -28,7 +28,7 @@ impl Swarm {
         let current = state.services.values().map(|service| &service.spec);
         let replaced = current.filter(|old| prune || desired.services.iter().any(|new| new.name == old.name));
         let (before, mut after) = (mounts(replaced), mounts(&desired.services));
-        desired.warnings.extend(compare_mounts(project, &before, &after)?);
+        desired.warnings.extend(compare_mounts(Some(project), &before, &after)?);
         after.retain(|new| new.is_volume && !state.services.contains_key(new.service_name()));
         if after.is_empty() {
             return Ok(());
@@ -40,6 +40,11 @@ impl Swarm {
         };
         compare_copies(project, &Vec::from_iter(volumes.into_iter().filter_map(|volume| volume.copy)), &after)
     }
+}
+
+/// The warnings for a rollback, whose volume names come from a release and not from a directory.
+pub(super) fn changed_mount_warnings(state: &State, services: &[ServiceSpec]) -> Result<Vec<String>> {
+    compare_mounts(None, &mounts(state.services.values().map(|service| &service.spec)), &mounts(services))
 }
 
 /// A service's volume or bind mount.
@@ -83,7 +88,7 @@ fn mounts<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> Vec<Mount<
 }
 
 /// Returns the warnings. `before` has the mounts of the services that the deploy updates or removes.
-fn compare_mounts(project: &Project, before: &[Mount<'_>], after: &[Mount<'_>]) -> Result<Vec<String>> {
+fn compare_mounts(project: Option<&Project>, before: &[Mount<'_>], after: &[Mount<'_>]) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for old in before.iter().filter(|old| !old.source.is_empty()) {
         for new in after.iter().filter(|new| new.source != old.source) {
@@ -101,6 +106,7 @@ fn compare_mounts(project: &Project, before: &[Mount<'_>], after: &[Mount<'_>]) 
                     old.source
                 ));
             }
+            let Some(project) = project else { continue };
             // For the same mount, `shop_prod_data` may be the key `data` of the directory `shop_prod`.
             let is_other_key = !(same_service && same_target) && differ_only_in_key(project, old.source, new.source);
             if !(same_service || same_target) || is_other_key {
@@ -198,7 +204,7 @@ mod tests {
         ] {
             let ((_, before), (project, after)) =
                 (stack("db", &format!("data: {{name: {old}}}")), stack(service, volumes));
-            let outcome = compare_mounts(&project, &mounts(&before), &mounts(&after));
+            let outcome = compare_mounts(Some(&project), &mounts(&before), &mounts(&after));
             assert_eq!(outcome.ok().map(|it| it.len()), warnings, "{old} to {volumes}");
         }
     }

@@ -89,6 +89,26 @@ fn fixtures() -> Vec<Input> {
     all
 }
 
+/// The fixtures that can be deployed as a stack.
+pub(super) fn fixture_stacks(name: &str) -> Vec<DesiredStack> {
+    fixtures().iter().filter_map(|input| build_desired_stack(&input.project(Some(name))).ok()).collect()
+}
+
+#[test]
+fn a_bundle_gives_the_same_stack_as_its_files() {
+    for input in fixtures() {
+        let local = input.run(Some("prod"), false, load).unwrap();
+        let desired = |project| build_desired_stack(project).map_err(|error| error.to_string());
+        let bundle = skep_compose::Bundle::new(&local, &|path| fs::read(path)).unwrap();
+        let sent = serde_json::to_vec(&bundle).unwrap();
+        let remote = serde_json::from_slice::<skep_compose::Bundle>(&sent).unwrap().unpack().unwrap();
+        let (a, b) = (desired(&local.project), desired(&remote.project));
+        assert_eq!(format!("{a:?}"), format!("{b:?}"));
+        assert_eq!(a.map(|it| it.blobs).ok(), b.map(|it| it.blobs).ok());
+        assert_eq!((&local.warnings, &local.project.usual_name), (&remote.warnings, &remote.project.usual_name));
+    }
+}
+
 #[test]
 fn deploying_the_output_of_stack_config_changes_nothing() {
     for (mut original, is_raw) in fixtures().into_iter().flat_map(|input| [(input.clone(), false), (input, true)]) {

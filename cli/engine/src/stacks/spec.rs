@@ -212,10 +212,15 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
         }
     }
     if service.image.is_some() && service.build.is_some() {
-        let words = "a swarm builds nothing: the image has to be at its registry, or on this node";
-        warnings.push(project.warning(&["services", key, "build"], words));
+        warnings.push(unbuilt_image_warning(project, key));
     }
     Ok(())
+}
+
+pub(super) fn unbuilt_image_warning(project: &Project, key: &str) -> Warning {
+    let text =
+        "a swarm builds nothing: the image has to be at its registry or on this node, unless you deploy with --build";
+    project.warning(&["services", key, "build"], text)
 }
 
 fn to_container_spec(
@@ -419,7 +424,14 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
 fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
     if let Some(asked) = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
         return Some(RestartPolicy {
-            condition: asked.condition.clone(),
+            condition: asked.condition.as_deref().map(|it| {
+                match it {
+                    "no" => "none",
+                    "always" | "unless-stopped" => "any",
+                    other => other,
+                }
+                .to_owned()
+            }),
             delay: asked.delay.map(|time| time.0),
             max_attempts: asked.max_attempts,
             window: asked.window.map(|time| time.0),

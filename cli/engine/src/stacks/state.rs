@@ -143,7 +143,8 @@ impl Swarm {
         })
     }
 
-    /// Pins each service's image by digest. An image that no registry can resolve now stays unchanged.
+    /// Pins each service's image by digest. An image that no registry can resolve now stays unchanged. `pinned`
+    /// has the images that need no lookup, by name.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid name.
@@ -152,6 +153,7 @@ impl Swarm {
         wanted: &mut DesiredStack,
         state: &State,
         resolve: ResolveImage,
+        mut pinned: BTreeMap<String, PinnedImage>,
         registries: &PullOptions,
     ) -> Result<()> {
         let kept = |spec: &ServiceSpec| {
@@ -166,14 +168,13 @@ impl Swarm {
                 ResolveImage::Never => false,
             };
             let name = unpinned_image_name(spec).unwrap_or_default();
-            if is_asked && !names.iter().any(|known| known == name) {
+            if is_asked && !pinned.contains_key(name) && !names.iter().any(|known| known == name) {
                 names.push(name.to_owned());
             }
         }
         let found = join_all(names.iter().map(|name| self.resolve_pinned_image(name, registries))).await;
-        let mut pinned: BTreeMap<&str, PinnedImage> = BTreeMap::new();
         for (name, image) in names.iter().zip(found) {
-            pinned.insert(name, image?);
+            pinned.insert(name.clone(), image?);
         }
         for spec in &mut wanted.services {
             let image = pinned.get(unpinned_image_name(spec).unwrap_or_default());

@@ -1,19 +1,27 @@
-//! `stack deploy` and `stack rm`.
+//! `stack deploy`, and the parts that `stack rollback` shares with it.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use nix::unistd::getuid;
 use skep_compose::Project;
-use skep_engine::stacks::{self, DeployStack, Prepared, ResolveImage, StepNotice};
+use skep_engine::ErrorKind;
+use skep_engine::stacks::{
+    self, DeployStack, Plan, Prepared, ReleaseOptions, ResolveImage, StartedRelease, StepNotice,
+};
+use skep_engine::swarm::Swarm;
 use skep_image::PullOptions;
 
-use super::{load_stack_project, plan};
-use crate::args::stack::{Deploy, DeployFlags, Remove};
+use super::{build, load_stack_project, plan, wait};
+use crate::args::stack::{Deploy, DeployFlags};
 use crate::commands::compose::project::print_warnings;
-use crate::commands::service::converge;
+use crate::commands::service::converge::{self, WaitOptions};
 use crate::context::{self, Node};
-use crate::failure;
 use crate::format::output;
+use crate::remote;
+
+/// How often a deploy is planned if the stack keeps changing before its release starts.
+const PLAN_ATTEMPTS_MAX: usize = 5;
 
 /// Converts the flags to deploy options.
 pub(super) fn deploy_options(flags: &DeployFlags, with_registry_auth: bool) -> Result<DeployStack> {
@@ -28,8 +36,8 @@ enum DeploySource {
 }
 
 /// Prints a progress line; a closed pipe does not stop the operation.
-fn print_progress(told: StepNotice) {
-    output::print_line(told).ok();
+pub(super) fn print_progress(notice: StepNotice) {
+    output::print_line(notice).ok();
 }
 
 /// `stack deploy`
@@ -43,38 +51,92 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
     };
+    // The value protects the images from a prune until the release does.
+    let built = match &source {
+        DeploySource::Files(project) if args.build => Some(build::build_images(node, project, args.quiet)?),
+        _ => None,
+    };
+    let images = built.as_ref().map(|built| built.images.clone()).unwrap_or_default();
+    let waiting = WaitOptions::new(args.quiet, args.atomic || args.fail_on_rollback, &args.limits);
+    let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), waiting) };
+    let registries = context::registry_options()?;
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = PullOptions::for_environment(&context::registry_environment())?;
         let (prepared, index) = match source {
             DeploySource::Files(project) => {
-                (swarm.prepare_stack(&project, how, &registries).await?, args.check_index.clone())
+                (swarm.prepare_stack_with_images(&project, how, &registries, &images).await?, args.check_index.clone())
             }
             DeploySource::Plan(prepared, index) => (*prepared, Some(index)),
         };
-        let plan = swarm.plan_stack(&prepared).await?;
-        if let Some(index) = index.filter(|index| *index != plan.index) {
-            bail!(
-                "the plan with the index {index} no longer holds: the stack, its files, its images or what --prune \
-                 removes have changed, and the index is {} now. Run `skep stack plan` again",
-                plan.index
-            );
-        }
+        let make_plan = async || check_index(swarm.plan_stack(&prepared).await?, index.as_deref());
+        let first = make_plan().await?;
         if args.plan {
-            return plan::print_plan(&plan, &args.format);
+            return plan::print_plan(&first, &args.format);
         }
-        print_warnings(&plan.warnings);
-        let deployed = swarm.deploy_stack(plan, how, &registries, &mut print_progress).await?;
-        print_warnings(&deployed.warnings);
-        if !args.detach || args.fail_on_rollback {
-            let awaited = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
-            match args.fail_on_rollback {
-                true => converge::wait_and_fail_on_rollback(&swarm, &awaited, &deployed.services, args.quiet).await?,
-                false => converge::wait_for_services(&swarm, &awaited, args.quiet).await?,
-            }
+        let started = start_release(&swarm, first, make_plan, how, &options, &registries).await?;
+        let detaches = args.detach.unwrap_or(!args.atomic && !args.limits.is_set());
+        // Without a release, only this process can enforce a time limit.
+        if !detaches || args.fail_on_rollback || (started.release.is_none() && args.limits.is_set()) {
+            wait_for_deploy(&swarm, &started, waiting).await?;
         }
         Ok(0)
     })
+}
+
+fn check_index(plan: Plan, index: Option<&str>) -> Result<Plan> {
+    if let Some(index) = index.filter(|index| *index != plan.index) {
+        bail!(
+            "the plan with the index {index} no longer holds: the stack, its files, its images or what --prune \
+             removes have changed, and the index is {} now. Run `skep stack plan` again",
+            plan.index
+        );
+    }
+    Ok(plan)
+}
+
+pub(super) fn release_options(message: Option<&str>, waiting: WaitOptions) -> ReleaseOptions {
+    let sudo_user = std::env::var("SUDO_USER").ok().filter(|name| !name.is_empty());
+    let own_name = if getuid().is_root() { "root".to_owned() } else { getuid().to_string() };
+    ReleaseOptions {
+        message: message.unwrap_or_default().to_owned(),
+        account: sudo_user.unwrap_or(own_name),
+        timeout_ns: waiting.timeout_ns(),
+        progress_timeout_ns: waiting.progress_timeout_ns(),
+        ..ReleaseOptions::default()
+    }
+}
+
+/// Starts the release and prints its steps. An earlier release may change the stack until then, which needs a new plan.
+pub(super) async fn start_release(
+    swarm: &Swarm,
+    mut plan: Plan,
+    replan: impl AsyncFn() -> Result<Plan>,
+    how: DeployStack,
+    options: &ReleaseOptions,
+    registries: &PullOptions,
+) -> Result<StartedRelease> {
+    let (mut attempt, mut printed) = (0, Vec::new());
+    loop {
+        attempt += 1;
+        plan.warnings.retain(|warning| !printed.contains(warning));
+        print_warnings(&plan.warnings);
+        printed.append(&mut plan.warnings);
+        match swarm.release_stack(plan, how, options, registries, &mut print_progress).await {
+            Err(error) if error.kind() == ErrorKind::OutOfSequence && attempt < PLAN_ATTEMPTS_MAX => {
+                plan = replan().await?
+            }
+            started => return Ok(started.inspect(|started| print_warnings(&started.deployed.warnings))?),
+        }
+    }
+}
+
+pub(super) async fn wait_for_deploy(swarm: &Swarm, started: &StartedRelease, options: WaitOptions) -> Result<()> {
+    if let Some(release) = &started.release {
+        return wait::wait_for_release(swarm, release, options).await;
+    }
+    let deployed = &started.deployed;
+    let awaited = [deployed.services.clone(), swarm.unsettled_services(&deployed.unchanged).await?].concat();
+    converge::wait_with_options(swarm, &awaited, &deployed.services, options).await
 }
 
 /// Loads a plan saved by `stack plan --out`.
@@ -87,33 +149,10 @@ fn load_saved_plan(file: &Path, args: &Deploy) -> Result<DeploySource> {
                instead"
         );
     }
-    let read = || -> Result<_> { Ok(Prepared::read(&std::fs::read_to_string(file)?)?) };
+    let read = || -> Result<_> { Ok(Prepared::read(&remote::read_to_string(file)?)?) };
     let (prepared, index) = read().with_context(|| format!("cannot apply {}", file.display()))?;
     if prepared.stack() != args.stack {
         bail!("{} is a plan for the stack {}, not for {}", file.display(), prepared.stack(), args.stack);
     }
     Ok(DeploySource::Plan(Box::new(prepared), index))
-}
-
-/// `stack rm`
-pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
-    let mut code = 0;
-    context::block_on(async {
-        let swarm = node.engine().swarm().await?;
-        for stack in &args.stacks {
-            stacks::check_name(stack)?;
-            let removed = swarm.remove_stack(stack, &mut print_progress).await?;
-            if removed.count == 0 {
-                eprintln!("Nothing found in stack: {stack}");
-            }
-            for error in removed.failures {
-                eprintln!("{}", failure::to_printable_failure(&error.into()).message);
-                code = 1;
-            }
-            if !args.detach {
-                swarm.wait_for_tasks_to_stop(&removed.services).await?;
-            }
-        }
-        Ok(code)
-    })
 }

@@ -7,13 +7,13 @@ use anyhow::Result;
 use serde_json::Value;
 use skep_common::files::{Durability, replace};
 use skep_engine::stacks::{Action, Change, Plan, Step};
-use skep_image::PullOptions;
 
 use super::{deploy, load_stack_project};
 use crate::args::stack::Plan as Flags;
 use crate::commands::compose::project::print_warnings;
 use crate::context::{self, Node};
 use crate::format::{archive, output, printable};
+use crate::remote;
 
 /// The human-readable format.
 pub(crate) const PRETTY: &str = "pretty";
@@ -24,17 +24,24 @@ const PLAN_FILE_MODE: u32 = 0o600;
 /// `stack plan`
 pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let how = deploy::deploy_options(&args.deploy, false)?;
-    let out = args.out.as_deref().map(archive::resolve_output_path).transpose()?;
+    let out = match &args.out {
+        Some(file) if !remote::is_active() => Some(archive::resolve_output_path(file)?),
+        out => out.clone(),
+    };
     let project = load_stack_project(&args.deploy.files, &args.stack)?;
     let (prepared, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let registries = PullOptions::for_environment(&context::registry_environment())?;
+        let registries = context::registry_options()?;
         let prepared = swarm.prepare_stack(&project, how, &registries).await?;
         let plan = swarm.plan_stack(&prepared).await?;
         Ok((prepared, plan))
     })?;
     if let Some(file) = &out {
-        replace(file, prepared.to_plan_file(&plan)?.as_bytes(), PLAN_FILE_MODE, Durability::Whole)?;
+        let text = prepared.to_plan_file(&plan)?;
+        match remote::is_active() {
+            true => remote::write_private_file(file, text.as_bytes())?,
+            false => replace(file, text.as_bytes(), PLAN_FILE_MODE, Durability::Whole)?,
+        }
         eprintln!("Saved the plan to {}. It contains secret values, so only its owner can read it.", file.display());
     }
     print_plan(&plan, &args.format)

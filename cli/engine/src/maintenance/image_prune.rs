@@ -1,0 +1,85 @@
+//! `image prune` on one host, which keeps the images that a stack can be rolled back to.
+
+use std::time::Duration;
+
+use skep_cluster::api::ListReleaseImagesRequest;
+
+use super::ServiceImages;
+use crate::ErrorKind;
+use crate::engine::Engine;
+use crate::error::{Error, Result, chain_of};
+use crate::images::{PruneImages, PrunedImages};
+
+/// A full disk can be the reason why the managers do not answer, so a prune does not wait long for them.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Engine {
+    /// Removes images that no container uses. In a swarm, it keeps those of the stacks' recent releases.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
+    pub fn prune_images(&self, request: &PruneImages) -> Result<PrunedImages> {
+        let (pruned, warning) = self.prune_images_with_warning(request)?;
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
+        Ok(pruned)
+    }
+
+    /// As [`Self::prune_images`], with a warning if the managers could not say which images to keep.
+    ///
+    /// # Errors
+    /// As [`Self::prune_images`].
+    pub fn prune_images_with_warning(&self, request: &PruneImages) -> Result<(PrunedImages, Option<String>)> {
+        request.all()?;
+        let (names, warning) = match self.is_in_swarm().then(|| self.fetch_release_images()) {
+            Some(Ok(names)) => (names, None),
+            Some(Err(error)) if error.kind() != ErrorKind::NotSupported => {
+                let warning = format!(
+                    "cannot ask which images stack releases need, so all deployed images that did not come from a \
+                     registry are kept: {}",
+                    chain_of(&error)
+                );
+                (self.list_locally_pinned_images()?, Some(warning))
+            }
+            _ => (Vec::new(), None),
+        };
+        let spared = ServiceImages::parse(&names);
+        let pruned = match names.is_empty() {
+            true => self.prune_images_except(request, None),
+            false => self.prune_images_except(request, Some(&|image| spared.contains(image))),
+        };
+        Ok((pruned?, warning))
+    }
+
+    /// Uses a thread, because the caller may be inside an async runtime.
+    fn fetch_release_images(&self) -> Result<Vec<String>> {
+        let failed = |cause: &dyn std::fmt::Display| Error::new(ErrorKind::Unavailable, cause.to_string());
+        let fetch = || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|it| failed(&it))?;
+            let call = async {
+                Ok(self.connect_to_local_agent().await?.list_release_images(ListReleaseImagesRequest {}).await?.images)
+            };
+            let answer = runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, call).await });
+            answer.map_err(|_| failed(&"the managers do not answer"))?
+        };
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, fetch).map_err(|it| failed(&it))?;
+            thread.join().map_err(|_| failed(&"the lookup has panicked"))?
+        })
+    }
+
+    /// The IDs of the images that got their digest from a deploy, and not from a registry.
+    fn list_locally_pinned_images(&self) -> Result<Vec<String>> {
+        let (runtime, mut ids) = (self.runtime()?, Vec::new());
+        for image in runtime.images().list()? {
+            for name in &image.repo_digests {
+                if !runtime.images().is_from_registry(name)? {
+                    ids.push(image.id.to_string());
+                }
+            }
+        }
+        Ok(ids)
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads the releases of a stack.
+
+use std::collections::BTreeMap;
+
+use skep_cluster::api::{
+    GetReleaseRequest, ListReleasesRequest, ListServicesRequest, Release, ReleaseAction, ReleaseStage, ReleaseState,
+    Service,
+};
+
+use super::check_name;
+use super::desired::DesiredStack;
+use super::document::Document;
+use super::state::belongs_to_stack;
+use crate::ErrorKind;
+use crate::client::{Swarm, replace_not_found_message};
+use crate::error::{Error, Result};
+
+/// The first schema version of the swarm's state that has releases.
+const RELEASES_LEVEL: u32 = 3;
+
+pub(super) const OLD_MANAGERS: &str =
+    "a manager runs a version of skep without stack releases (upgrade it with `skep swarm upgrade`)";
+
+impl Swarm {
+    /// The releases that the swarm keeps of a stack, oldest first.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotSupported`] until all managers are newer than 0.2.0.
+    pub async fn list_releases(&self, stack: &str) -> Result<Vec<Release>> {
+        // An empty name would select all stacks.
+        check_name(stack)?;
+        if self.fetch_cluster_object().await?.level < RELEASES_LEVEL {
+            return Err(Error::new(ErrorKind::NotSupported, OLD_MANAGERS));
+        }
+        Ok(self.client().list_releases(ListReleasesRequest { stack: stack.to_owned() }).await?.releases)
+    }
+
+    /// As [`Self::list_releases`], but never empty.
+    ///
+    /// # Errors
+    /// Also [`ErrorKind::NotFound`].
+    pub async fn stack_history(&self, stack: &str) -> Result<Vec<Release>> {
+        let missing = format!("stack {stack} has no releases: its history starts with the next `skep stack deploy`");
+        Some(self.list_releases(stack).await?).filter(|all| !all.is_empty()).ok_or_else(|| Error::not_found(missing))
+    }
+
+    /// The names of the services that something other than a release has updated, created or removed since `latest`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotAManager`].
+    pub async fn services_changed_since(&self, latest: &Release) -> Result<Vec<String>> {
+        Ok(find_changed_services(latest, &self.list_stored_services(&latest.stack).await?))
+    }
+
+    /// The stack's services by name, in the managers' form.
+    pub(super) async fn list_stored_services(&self, stack: &str) -> Result<BTreeMap<String, Service>> {
+        let with_name = |service: Service| {
+            let annotations = service.spec.as_ref()?.annotations.as_ref()?;
+            let name = belongs_to_stack(Some(&annotations.labels), stack).then(|| annotations.name.clone())?;
+            Some((name, service))
+        };
+        Ok(self
+            .client()
+            .list_services(ListServicesRequest {})
+            .await?
+            .services
+            .into_iter()
+            .filter_map(with_name)
+            .collect())
+    }
+
+    /// A release, and the stack that it describes.
+    pub(super) async fn read_release(&self, stack: &str, number: u64) -> Result<(Release, DesiredStack)> {
+        let missing = || format!("stack {stack} has no release {number}: see `skep stack history {stack}`");
+        let request = GetReleaseRequest { stack: stack.to_owned(), number, with_document: true };
+        let found =
+            self.client().get_release(request).await.map_err(|error| replace_not_found_message(error, missing))?;
+        let desired = Document::decode(&found.document);
+        let desired = desired.map_err(|error| error.because(format!("cannot read release {number} of {stack}")))?;
+        Ok((found.release.unwrap_or_default(), desired))
+    }
+}
+
+/// Whether the leader still changes services for a release.
+fn is_unfinished(release: &Release) -> bool {
+    matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)
+}
+
+fn find_changed_services(latest: &Release, services: &BTreeMap<String, Service>) -> Vec<String> {
+    if is_unfinished(latest) {
+        return Vec::new();
+    }
+    let mut changed = Vec::new();
+    for entry in latest.services.iter().filter(|entry| !entry.is_external) {
+        let is_changed = match services.get(&entry.name) {
+            // The swarm itself rolls back a failed update.
+            Some(_) if entry.stage() == ReleaseStage::Failed => false,
+            Some(service) => service.id != entry.service_id || service.spec_version != entry.spec_version,
+            None => match entry.action() {
+                ReleaseAction::Keep | ReleaseAction::Update => true,
+                ReleaseAction::Create => entry.stage() == ReleaseStage::Done,
+                ReleaseAction::Remove => false,
+            },
+        };
+        changed.extend(is_changed.then(|| entry.name.clone()));
+    }
+    let unlisted = services.iter().filter(|(name, _)| latest.services.iter().all(|entry| entry.name != **name));
+    let created = unlisted.filter(|(_, service)| service.meta.unwrap_or_default().created_at_ns > latest.ended_at_ns);
+    changed.extend(created.map(|(name, _)| name.clone()));
+    changed
+}

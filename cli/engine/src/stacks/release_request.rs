@@ -1,0 +1,128 @@
+//! Converts a plan to the request that starts its release.
+
+use std::collections::BTreeSet;
+
+use skep_cluster::api::trial::Change;
+use skep_cluster::api::{
+    CreateServiceRequest, ReleaseOptions, RemoveServiceRequest, ServiceSpec, StartReleaseRequest, Trial,
+    UpdateServiceRequest,
+};
+use skep_image::PullOptions;
+
+use super::dry_run::blob_update_request;
+use super::plan::{Action, DATA_FIELD, Plan, Step, StepRequest};
+use super::rollback_checks::RegistryLogins;
+use super::stepwise::{add_step_context_to_error, expected_service_version, updated_service_ids};
+use crate::client::Swarm;
+use crate::convert::service_to_docker::to_docker_service;
+use crate::error::Result;
+use crate::services::ValidatedSpec;
+use crate::services::image::Pinning;
+use crate::{blobs, networks};
+
+impl Swarm {
+    /// The request without its documents, and the warnings about its services.
+    pub(super) async fn build_release_request(
+        &self,
+        plan: &Plan,
+        options: &ReleaseOptions,
+        with_auth: bool,
+        registries: &PullOptions,
+    ) -> Result<(StartReleaseRequest, Vec<String>)> {
+        let stored = self.list_stored_services(&plan.stack).await?;
+        let rollback = plan.rollback.clone().unwrap_or_default();
+        let mut request = StartReleaseRequest {
+            stack: plan.stack.clone(),
+            options: Some(ReleaseOptions { rollback_to: rollback.to, run_jobs: rollback.run_jobs, ..options.clone() }),
+            restored_blobs: rollback.versions,
+            ..StartReleaseRequest::default()
+        };
+        for name in &plan.unchanged {
+            let Some(StepRequest::Service(_, Some(planned))) = plan.dormant.get(name) else { continue };
+            let current = stored.get(name).map(|service| to_docker_service(service, None));
+            request.unchanged_service_ids.push(planned.id.clone());
+            request.unchanged_versions.insert(planned.id.clone(), expected_service_version(planned, current.as_ref()));
+        }
+        let mut builder = ChangeBuilder {
+            swarm: self,
+            registries,
+            pinning: Pinning { as_named: true, with_auth, ..Pinning::default() },
+            updated_services: updated_service_ids(&plan.steps),
+            updated_blobs: plan.steps.iter().filter_map(blob_with_new_content).collect(),
+            logins: if plan.rollback.is_some() {
+                RegistryLogins::of(stored.values())
+            } else {
+                RegistryLogins::default()
+            },
+            warnings: Vec::new(),
+        };
+        for step in &plan.steps {
+            let change = builder.build(step).await.map_err(|error| add_step_context_to_error(error, step))?;
+            request.changes.extend(change.map(|change| Trial { change: Some(change) }));
+        }
+        Ok((request, builder.warnings))
+    }
+}
+
+fn blob_with_new_content(step: &Step) -> Option<&str> {
+    let StepRequest::Blob(_, _, Some(blob)) = &step.asked else { return None };
+    let may_change = step.action == Action::Compare || step.changes.iter().any(|change| change.field == DATA_FIELD);
+    may_change.then_some(&blob.id)
+}
+
+struct ChangeBuilder<'a> {
+    swarm: &'a Swarm,
+    registries: &'a PullOptions,
+    pinning: Pinning,
+    updated_services: Vec<String>,
+    updated_blobs: BTreeSet<&'a str>,
+    /// For the services that a rollback creates again, or returns to another registry.
+    logins: RegistryLogins,
+    warnings: Vec<String>,
+}
+
+impl ChangeBuilder<'_> {
+    async fn build(&mut self, step: &Step) -> Result<Option<Change>> {
+        Ok(Some(match &step.asked {
+            StepRequest::Nothing => return Ok(None),
+            StepRequest::Network(request) => Change::CreateNetwork(networks::to_overlay_request(request)?),
+            StepRequest::Blob(kind, spec, None) => Change::CreateBlob(blobs::to_create_request(*kind, spec)?),
+            StepRequest::Blob(kind, spec, Some(current)) => {
+                let mut request = blob_update_request(*kind, current, spec)?;
+                request.except_service_ids.clone_from(&self.updated_services);
+                Change::UpdateBlob(request)
+            }
+            StepRequest::Removal(id) => Change::RemoveService(RemoveServiceRequest { r#ref: id.clone() }),
+            StepRequest::Service(spec, None) => {
+                let prepared =
+                    self.swarm.prepare_creation(ValidatedSpec::new(spec)?, self.registries, self.pinning).await?;
+                Change::CreateService(CreateServiceRequest { spec: Some(self.complete(prepared)) })
+            }
+            StepRequest::Service(spec, Some(planned)) => {
+                let service = self.swarm.find_service(&planned.id).await?;
+                let prepared = self.swarm.prepare_replacement(&service, spec, self.registries, self.pinning).await?;
+                Change::UpdateService(UpdateServiceRequest {
+                    version: expected_service_version(planned, Some(&to_docker_service(&service, None))),
+                    r#ref: service.id,
+                    spec: Some(self.complete(prepared)),
+                    ..UpdateServiceRequest::default()
+                })
+            }
+        }))
+    }
+
+    fn complete(&mut self, (mut spec, warnings): (ServiceSpec, Vec<String>)) -> ServiceSpec {
+        self.warnings.extend(warnings);
+        let container = spec.task.get_or_insert_default().container.get_or_insert_default();
+        let references = container.secrets.iter_mut().chain(&mut container.configs);
+        for reference in references.filter(|reference| self.updated_blobs.contains(reference.blob_id.as_str())) {
+            // The managers fill in the version that this release creates.
+            (reference.version, reference.in_place) = (0, false);
+        }
+        let logins = self.logins.for_image(&container.image);
+        if let Some(login) = logins.last().filter(|_| !logins.contains(&container.registry_login)) {
+            container.registry_login.clone_from(login);
+        }
+        spec
+    }
+}

@@ -1,0 +1,57 @@
+//! Adds the services to a plan that match their file but have failed, so that deploying the same file tries again.
+
+use std::collections::BTreeMap;
+
+use skep_cluster::api::{CheckServicesRequest, ReleaseFailureKind, ServiceOutcome};
+
+use super::order::sort_plan_steps;
+use super::plan::{Action, Kind, Plan, StepRequest, is_job, new_step};
+use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::error::Result;
+
+impl Swarm {
+    /// An update that was rolled back needs nothing here, because its service differs from the file again.
+    pub(super) async fn plan_retries(&self, plan: &mut Plan) -> Result<()> {
+        let mut names = BTreeMap::new();
+        for (name, request) in &plan.dormant {
+            // The next run of a cron job is its retry.
+            if let StepRequest::Service(_, Some(service)) = request
+                && service.spec.schedule.is_none()
+            {
+                names.insert(service.id.clone(), name.clone());
+            }
+        }
+        if names.is_empty() {
+            return Ok(());
+        }
+        let request = CheckServicesRequest { service_ids: names.keys().cloned().collect(), ..Default::default() };
+        let checks = match self.client().check_services(request).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
+            response => response?.checks,
+        };
+        for check in checks.into_iter().filter(|check| check.outcome() == ServiceOutcome::Failed) {
+            let (Some(name), Some(failure)) = (names.get(&check.service_id), check.detail) else { continue };
+            if failure.kind() != ReleaseFailureKind::RolledBack && failure.kind() != ReleaseFailureKind::RouteRefused {
+                plan.retry(name, &failure.cause);
+            }
+        }
+        sort_plan_steps(plan);
+        Ok(())
+    }
+}
+
+impl Plan {
+    fn retry(&mut self, name: &str, cause: &str) {
+        let Some(StepRequest::Service(mut spec, Some(service))) = self.dormant.remove(name) else { return };
+        // Any update runs a job again.
+        let force_update = spec.task_template.force_update.wrapping_add(u64::from(!is_job(&spec)));
+        spec.task_template.force_update = force_update;
+        self.changed.entry(service.id.clone()).or_insert_with(|| service.spec.clone()).task_template.force_update =
+            force_update;
+        self.unchanged.retain(|other| other != name);
+        self.warnings.push(format!("{name} is deployed again, because it has failed: {cause}"));
+        let request = StepRequest::Service(spec, Some(service));
+        self.steps.push(new_step(Kind::Service, name.to_owned(), Action::Update, request));
+    }
+}

@@ -1,0 +1,191 @@
+//! `stack rollback`: turns an earlier release into the input of an ordinary plan.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+use skep_cluster::api::{Release, ReleaseBlob, ReleaseState};
+use skep_image::PullOptions;
+
+use super::Prepared;
+use super::desired::DesiredStack;
+use super::plan::{Action, Change, Kind, Plan, Step, StepRequest, new_step};
+use super::renamed_volumes::changed_mount_warnings;
+use super::routes::route_secrets;
+use super::state::State;
+use crate::blobs::BlobKind;
+use crate::client::Swarm;
+use crate::error::{Error, Result};
+
+/// How a stack is rolled back.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct RollBackStack {
+    /// The release to return to. By default, the last good one that differs from what runs.
+    pub to: Option<u64>,
+    /// Run the jobs that change.
+    pub run_jobs: bool,
+    /// Also restore the values of the stack's secrets.
+    pub with_secrets: bool,
+}
+
+/// What distinguishes the plan of a rollback from that of a deploy.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Rollback {
+    pub(super) to: u64,
+    pub(super) run_jobs: bool,
+    /// The stored versions of secrets and configs that become current again.
+    pub(super) versions: Vec<ReleaseBlob>,
+    /// The services of later releases. No others are removed.
+    pub(super) removable: BTreeSet<String>,
+}
+
+impl Rollback {
+    /// Makes the restored versions current in `state`, so that services are planned with them. Returns their steps.
+    pub(super) fn restore_versions(&self, state: &mut State) -> Vec<Step> {
+        let restore = |version: &ReleaseBlob| {
+            let (kind, blobs) =
+                if version.is_secret { (Kind::Secret, &mut state.secrets) } else { (Kind::Config, &mut state.configs) };
+            let before = blobs.get_mut(&version.name).and_then(|blob| blob.content_version.replace(version.version));
+            let change = Change { field: "Version".to_owned(), before: json!(before), after: json!(version.version) };
+            Step { changes: vec![change], ..new_step(kind, version.name.clone(), Action::Update, StepRequest::Nothing) }
+        };
+        self.versions.iter().map(restore).collect()
+    }
+}
+
+impl Plan {
+    /// The release that the plan returns to, if it is a rollback.
+    pub fn rollback_target(&self) -> Option<u64> {
+        self.rollback.as_ref().map(|rollback| rollback.to)
+    }
+}
+
+impl Swarm {
+    /// Plans the return to an earlier release, for [`Self::release_stack`]. Changes nothing. A step whose image is no
+    /// longer available is recorded as refused.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`] if there is no such release, or if a secret or config that it needs is gone.
+    pub async fn plan_stack_rollback(&self, stack: &str, how: RollBackStack, registries: &PullOptions) -> Result<Plan> {
+        let history = self.stack_history(stack).await?;
+        let mut plan = match how.to {
+            Some(number) => self.plan_return(stack, number, &history, how).await?,
+            None => self.plan_return_to_last_good(stack, &history, how).await?,
+        };
+        // There is no file for which an index could be checked.
+        plan.index.clear();
+        self.check_rollback_images(&mut plan, registries).await?;
+        if let Some(next) = history.iter().find(|release| Some(release.number) > plan.rollback_target()) {
+            let notes = self.describe_backups_before(next, &plan).await;
+            plan.warnings.extend(notes);
+        }
+        Ok(plan)
+    }
+
+    async fn plan_return_to_last_good(&self, stack: &str, history: &[Release], how: RollBackStack) -> Result<Plan> {
+        let is_good = |release: &&Release| release.state() == ReleaseState::Succeeded;
+        for release in history.iter().rev().filter(is_good) {
+            let plan = self.plan_return(stack, release.number, history, how).await?;
+            // After a failure that has undone itself, `deploy || rollback` must not go back any further.
+            let Some(latest) = history.last().filter(is_good).filter(|_| plan.is_empty()) else { return Ok(plan) };
+            let is_rotated = |old: &ReleaseBlob| latest.blobs.iter().any(|new| new.id == old.id && new != old);
+            if !how.with_secrets && release.blobs.iter().any(|blob| blob.is_secret && is_rotated(blob)) {
+                return Err(Error::conflict(format!(
+                    "release {} differs from what runs only in the values of secrets: add --with-secrets to restore \
+                     them, or choose a release with --to",
+                    release.number
+                )));
+            }
+        }
+        Err(Error::not_found(format!(
+            "stack {stack} has no good release that differs from what runs: see `skep stack history {stack}`"
+        )))
+    }
+
+    async fn plan_return(&self, stack: &str, number: u64, history: &[Release], how: RollBackStack) -> Result<Plan> {
+        let (release, desired) = self.read_release(stack, number).await?;
+        let state = self.fetch_stack_state(stack).await?;
+        let plan = async { self.plan_stack(&prepare_rollback(&release, desired, history, &state, how)?).await };
+        plan.await.map_err(|error| error.because(format!("cannot return to release {number}")))
+    }
+}
+
+pub(super) fn prepare_rollback(
+    release: &Release,
+    mut desired: DesiredStack,
+    history: &[Release],
+    state: &State,
+    how: RollBackStack,
+) -> Result<Prepared> {
+    if release.state() != ReleaseState::Succeeded {
+        desired.warnings.push(format!("release {} has not succeeded", release.number));
+    }
+    let versions = select_versions(release, &mut desired, state, how.with_secrets)?;
+    let later = history.iter().filter(|other| other.number > release.number);
+    let entries = later.flat_map(|other| &other.services).filter(|entry| !entry.is_external);
+    let removable: BTreeSet<String> = entries.map(|it| it.name.clone()).collect();
+    let listed: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).collect();
+    for name in state.services.keys().filter(|name| !listed.contains(name) && !removable.contains(*name)) {
+        desired.warnings.push(format!("{name} stays, because no release created it"));
+    }
+    desired.warnings.extend(changed_mount_warnings(state, &desired.services)?);
+    let rollback = Rollback { to: release.number, run_jobs: how.run_jobs, versions, removable };
+    Ok(Prepared { stack: release.stack.clone(), prune: true, wanted: desired, rollback: Some(rollback) })
+}
+
+/// The versions to restore of the secrets and configs whose content is not in the document. Removes those from `desired`.
+fn select_versions(
+    release: &Release,
+    desired: &mut DesiredStack,
+    state: &State,
+    with_secrets: bool,
+) -> Result<Vec<ReleaseBlob>> {
+    let mut versions = Vec::new();
+    for (is_secret, name) in used_secrets_and_configs(desired) {
+        let kind = if is_secret { BlobKind::Secret } else { BlobKind::Config };
+        let index = desired.blobs.iter().position(|(other, spec)| *other == kind && spec.name.as_ref() == Some(&name));
+        let has_content = index.is_some_and(|index| desired.blobs[index].1.data.is_some());
+        if has_content || desired.external_blobs.contains(&(kind, name.clone())) {
+            continue;
+        }
+        let current = state.secrets_or_configs(kind).get(&name).ok_or_else(|| {
+            Error::not_found(format!("{kind} {name} was removed: create it again with `skep {kind} create`"))
+        })?;
+        let Some(old) = release.blobs.iter().find(|it| it.is_secret == is_secret && it.name == name) else { continue };
+        if current.id == old.id && current.content_version == Some(old.version) {
+            continue;
+        }
+        if is_secret && !with_secrets {
+            desired
+                .warnings
+                .push(format!("secret {name} keeps its current value; --with-secrets restores the old one"));
+        } else if current.id != old.id && !is_secret {
+            desired
+                .warnings
+                .push(format!("config {name} was removed and created again, and keeps its current content"));
+        } else if current.id == old.id && current.content_versions.iter().flatten().any(|it| it.number == old.version) {
+            versions.push(old.clone());
+            if let Some(index) = index {
+                desired.blobs.remove(index);
+            }
+        } else {
+            let remedy = if is_secret { "omit --with-secrets" } else { "deploy that release's file" };
+            return Err(Error::not_found(format!("its version of {kind} {name} is no longer kept: {remedy}")));
+        }
+    }
+    Ok(versions)
+}
+
+/// For each, whether it is a secret, and its name.
+fn used_secrets_and_configs(desired: &DesiredStack) -> BTreeSet<(bool, String)> {
+    let declared =
+        desired.blobs.iter().filter_map(|(kind, spec)| Some((*kind == BlobKind::Secret, spec.name.clone()?)));
+    let mut used: BTreeSet<_> = declared.collect();
+    for spec in &desired.services {
+        used.extend(route_secrets(spec).into_iter().map(|name| (true, name)));
+        let Some(container) = &spec.task_template.container_spec else { continue };
+        used.extend(container.secrets.iter().flatten().filter_map(|file| Some((true, file.secret_name.clone()?))));
+        used.extend(container.configs.iter().flatten().filter_map(|file| Some((false, file.config_name.clone()?))));
+    }
+    used
+}

@@ -1,0 +1,149 @@
+//! `stack rm --volumes`: finds and removes a stack's volumes on all nodes.
+//!
+//! A volume belongs to the stack whose label it has. So it is found after the stack is gone, and never by its name.
+
+use futures::stream::{self, StreamExt};
+use skep_cluster::api::{ListServicesRequest, ListVolumesRequest, ListVolumesResponse, VolumePhase};
+use skep_cluster::one_off;
+
+use super::state::belongs_to_stack;
+use super::{check_name, stack_filters};
+use crate::client::Swarm;
+use crate::convert::service_to_docker::to_docker_spec;
+use crate::docker::service::ServiceSpec;
+use crate::error::{Error, Result};
+
+/// How many volumes are removed at a time.
+const CONCURRENCY: usize = 8;
+
+/// A volume of a stack on one node.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct StackVolume {
+    /// The volume's name.
+    pub name: String,
+    /// The node's host name.
+    pub node: String,
+    /// Bytes on disk, if known.
+    pub size: Option<u64>,
+    node_id: String,
+    /// Distinguishes it from a later volume of the same name.
+    created_at: String,
+}
+
+/// The volumes that stacks have created.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct StackVolumes {
+    /// Those to remove with the stacks, by node.
+    pub removable: Vec<StackVolume>,
+    /// The others, each with the reason.
+    pub kept: Vec<(StackVolume, String)>,
+    /// One error for each node that did not answer.
+    pub failures: Vec<Error>,
+}
+
+impl StackVolumes {
+    /// Whether a volume of a later list is in this one, as removable or as kept.
+    pub fn has_listed(&self, volume: &StackVolume) -> bool {
+        let mut listed = self.removable.iter().chain(self.kept.iter().map(|(kept, _)| kept));
+        listed.any(|other| other.name == volume.name && other.node_id == volume.node_id)
+    }
+}
+
+impl Swarm {
+    /// Asks every node for the volumes of these stacks.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotAManager`].
+    pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
+        let (usage, mut found) = (self.fetch_volume_usage().await?, StackVolumes::default());
+        for stack in stacks {
+            check_name(stack)?;
+            for node in self.volume_usage_of_all_nodes(&stack_filters(stack)).await? {
+                let volumes = node.result.unwrap_or_else(|error| {
+                    found.failures.push(error.because(format!("volumes of {stack} may remain on {}", node.hostname)));
+                    Vec::new()
+                });
+                for volume in volumes {
+                    let volume = StackVolume {
+                        name: volume.name,
+                        node: node.hostname.clone(),
+                        size: volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok()),
+                        node_id: node.node_id.clone(),
+                        created_at: volume.created_at,
+                    };
+                    match usage.reason_to_keep(&volume, stacks) {
+                        Some(reason) => found.kept.push((volume, reason)),
+                        None => found.removable.push(volume),
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Removes listed volumes after their stacks, and returns the result for each. One that is in use again stays.
+    ///
+    /// # Errors
+    /// The managers cannot say what is in use. Nothing was removed then.
+    pub async fn remove_stack_volumes(&self, volumes: &[StackVolume]) -> Result<Vec<Result<()>>> {
+        let usage = &self.fetch_volume_usage().await?;
+        let remove = async |volume: &StackVolume| {
+            let result = match usage.reason_to_keep(volume, &[]).or_else(|| usage.running_operation(volume)) {
+                Some(reason) => Err(Error::conflict(reason)),
+                None => self.remove_volume_on_node(&volume.node_id, &volume.name, &volume.created_at).await,
+            };
+            result.map_err(|error| error.because(format!("cannot remove volume {} on {}", volume.name, volume.node)))
+        };
+        Ok(stream::iter(volumes).map(remove).buffered(CONCURRENCY).collect().await)
+    }
+
+    async fn fetch_volume_usage(&self) -> Result<VolumeUsage> {
+        let mut services = self.client().list_services(ListServicesRequest {}).await?.services;
+        // The job of a `service run` ends with its service, and mounts nothing else.
+        services.retain(|service| {
+            !service.spec.iter().flat_map(|spec| &spec.annotations).any(|it| it.labels.contains_key(one_off::LABEL))
+        });
+        let records = self.client().list_volumes(ListVolumesRequest {}).await?;
+        let specs = services.into_iter().filter_map(|service| service.spec);
+        Ok(VolumeUsage { services: specs.map(|spec| to_docker_spec(Some(&spec))).collect(), records })
+    }
+}
+
+/// What the managers know about the use of volumes.
+struct VolumeUsage {
+    services: Vec<ServiceSpec>,
+    records: ListVolumesResponse,
+}
+
+impl VolumeUsage {
+    /// Why a volume stays when these stacks are removed.
+    fn reason_to_keep(&self, volume: &StackVolume, stacks: &[String]) -> Option<String> {
+        // The records also cover names that a template has produced.
+        let copies = self.records.volumes.iter().filter(|it| it.copy.as_ref().is_some_and(|it| it.name == volume.name));
+        let users: Vec<&str> = copies.flat_map(|copy| &copy.users).map(|user| user.service.as_str()).collect();
+        let is_removed = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));
+        let (mut is_declared, mut external_user) = (false, None);
+        for spec in &self.services {
+            let name = spec.name.as_deref().unwrap_or_default();
+            let mut mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).flatten();
+            let mount = mounts.find(|mount| mount.kind == "volume" && mount.source == volume.name);
+            if !is_removed(spec.labels.as_ref()) && (mount.is_some() || users.contains(&name)) {
+                return Some(format!("service {name} uses it"));
+            }
+            match mount.map(|mount| is_removed(mount.volume_options.as_ref().and_then(|it| it.labels.as_ref()))) {
+                Some(true) => is_declared = true,
+                Some(false) => external_user = Some(name),
+                None => {}
+            }
+        }
+        external_user.filter(|_| !is_declared).map(|name| format!("service {name} mounts it as an external volume"))
+    }
+
+    fn running_operation(&self, volume: &StackVolume) -> Option<String> {
+        let mut operations = self.records.operations.iter().filter(|it| it.volumes.contains(&volume.name));
+        let is_busy = operations.any(|it| !matches!(it.phase(), VolumePhase::Complete | VolumePhase::Failed));
+        is_busy.then(|| "it is being moved, backed up or restored: run the command again afterwards".to_owned())
+    }
+}

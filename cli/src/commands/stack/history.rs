@@ -1,0 +1,162 @@
+//! `stack history`, `stack diff` and `stack rollback`.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use skep_engine::stacks::{DeployStack, Release, ReleaseAction, ReleaseOptions, ReleaseState, RollBackStack};
+use skep_engine::time::timestamp;
+
+use super::deploy::{release_options, start_release, wait_for_deploy};
+use super::plan;
+use crate::args::stack::{Diff, History, Rollback};
+use crate::commands::service::converge::WaitOptions;
+use crate::context::{self, Node};
+use crate::format::human;
+use crate::format::output::{self, List};
+
+/// The width of the message and the images in the default table.
+const COLUMN_WIDTH_MAX: usize = 60;
+
+/// `stack history`
+pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
+    let (releases, mut modified) = context::block_on_current_thread(async {
+        let swarm = node.engine().swarm().await?;
+        let releases = swarm.stack_history(&args.stack).await?;
+        let modified = match releases.last() {
+            Some(latest) => swarm.services_changed_since(latest).await?,
+            None => Vec::new(),
+        };
+        Ok((releases, modified.join(",")))
+    })?;
+    let is_table = matches!(output::non_empty_format(args.format.as_deref()), None | Some("table")) && !args.quiet;
+    let note =
+        (is_table && !modified.is_empty()).then(|| format!("Changed by hand since the last release: {modified}"));
+    let row = |release| to_row(release, &std::mem::take(&mut modified), is_table && !args.no_trunc);
+    let list = List {
+        columns: &[
+            ("RELEASE", "Number"),
+            ("CREATED", "CreatedSince"),
+            ("RESULT", "Result"),
+            ("ACCOUNT", "Account"),
+            ("IMAGES", "Images"),
+            ("MESSAGE", "Description"),
+        ],
+        more: &[
+            ("ID", "ID"),
+            ("CREATED AT", "CreatedAt"),
+            ("ENDED AT", "EndedAt"),
+            ("MESSAGE", "Message"),
+            ("ERROR", "Error"),
+            ("ROLLBACK TO", "RollbackTo"),
+            ("MODIFIED", "Modified"),
+        ],
+        rows: releases.iter().rev().map(row).collect(),
+    };
+    list.print(args.format.as_deref(), args.quiet.then_some("Number"))?;
+    if let Some(note) = note {
+        eprintln!("{note}");
+    }
+    Ok(0)
+}
+
+fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
+    let ReleaseOptions { message, account, rollback_to, .. } = release.options.clone().unwrap_or_default();
+    let fit = |text: String| if truncates { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
+    let time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
+    let (rollback_to, error) = ((rollback_to != 0).then(|| rollback_to.to_string()), describe_failures(release));
+    let rollback = rollback_to.as_ref().map(|number| format!("Rollback to {number}")).unwrap_or_default();
+    let description =
+        Vec::from_iter([&rollback, &message, &error].map(String::as_str).into_iter().filter(|it| !it.is_empty()));
+    json!({
+        "ID": release.id,
+        "Number": release.number.to_string(),
+        "CreatedSince": human::format_time_ago(timestamp(release.started_at_ns).unwrap_or_default(), Timestamp::now()),
+        "CreatedAt": time(release.started_at_ns),
+        "EndedAt": time(release.ended_at_ns),
+        "Result": state_name(release.state()),
+        "Account": account,
+        "Images": fit(list_images(release, truncates).join(",")),
+        "Description": fit(description.join("; ")),
+        "Message": message,
+        "Error": error,
+        "RollbackTo": rollback_to.unwrap_or_default(),
+        "Modified": modified,
+    })
+}
+
+fn state_name(state: ReleaseState) -> &'static str {
+    match state {
+        ReleaseState::Running => "running",
+        ReleaseState::Succeeded => "succeeded",
+        ReleaseState::Failed => "failed",
+        ReleaseState::RollingBack => "rolling back",
+        ReleaseState::RolledBack => "rolled back",
+        ReleaseState::Superseded => "superseded",
+    }
+}
+
+fn describe_failures(release: &Release) -> String {
+    let failures = [("", &release.failure), ("the rollback failed: ", &release.rollback_failure)];
+    let texts = failures.into_iter().filter_map(|(prefix, failure)| {
+        let failure = failure.as_ref()?;
+        let separator = if failure.service.is_empty() { "" } else { ": " };
+        Some(format!("{prefix}{}{separator}{}", failure.service, failure.cause))
+    });
+    Vec::from_iter(texts).join("; ")
+}
+
+/// The distinct images, those of the changed services first.
+fn list_images(release: &Release, omits_digests: bool) -> Vec<&str> {
+    let mut services = Vec::from_iter(&release.services);
+    services.retain(|service| !service.is_external && service.action() != ReleaseAction::Remove);
+    services.sort_by_key(|service| service.action() == ReleaseAction::Keep);
+    let names = services.into_iter().map(|service| match service.image.split_once('@') {
+        Some((name, _)) if omits_digests => name,
+        _ => service.image.as_str(),
+    });
+    let mut seen = BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
+}
+
+/// `stack diff`
+pub(super) fn print_diff(node: &Node, args: &Diff) -> Result<i32> {
+    let diff = context::block_on_current_thread(async {
+        Ok(node.engine().swarm().await?.diff_releases(&args.stack, args.from, args.to).await?)
+    })?;
+    if diff.is_empty() && args.format == plan::PRETTY {
+        return output::print_line("The releases do not differ.").map(|()| 0);
+    }
+    plan::print_plan(&diff, &args.format)
+}
+
+/// `stack rollback`
+pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
+    if !args.plan && args.format != plan::PRETTY {
+        bail!("--format requires --plan");
+    }
+    let mut rollback = RollBackStack::default();
+    (rollback.to, rollback.run_jobs, rollback.with_secrets) = (args.to, args.run_jobs, args.with_secrets);
+    let how = DeployStack { with_registry_auth: args.with_registry_auth, ..DeployStack::default() };
+    let waiting = WaitOptions::new(args.quiet, true, &args.limits);
+    let (options, registries) = (release_options(args.message.as_deref(), waiting), context::registry_options()?);
+    context::block_on(async {
+        let swarm = node.engine().swarm().await?;
+        let first = swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?;
+        rollback.to = first.rollback_target();
+        if args.format == plan::PRETTY {
+            let verb = if args.plan { "This would roll back" } else { "Rolling back" };
+            output::print_line(format!("{verb} {} to release {}", args.stack, rollback.to.unwrap_or_default()))?;
+        }
+        if args.plan {
+            return plan::print_plan(&first, &args.format);
+        }
+        let replan = async || Ok(swarm.plan_stack_rollback(&args.stack, rollback, &registries).await?);
+        let started = start_release(&swarm, first, replan, how, &options, &registries).await?;
+        if !args.detach {
+            wait_for_deploy(&swarm, &started, waiting).await?;
+        }
+        Ok(0)
+    })
+}

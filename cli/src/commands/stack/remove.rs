@@ -1,0 +1,96 @@
+//! `stack rm`.
+
+use anyhow::{Result, bail};
+use skep_engine::stacks::{self, StackVolume, StackVolumes};
+use skep_engine::swarm::Swarm;
+
+use super::deploy::print_progress;
+use crate::args::stack::Remove;
+use crate::commands::compose::project::print_warnings;
+use crate::commands::container::prune::prompt_confirmation;
+use crate::context::{self, Node};
+use crate::failure;
+use crate::format::output::{self, List};
+use crate::format::{human, printable};
+
+/// `stack rm`
+pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
+    let volumes = if args.volumes { confirm_volumes(node, args)? } else { StackVolumes::default() };
+    context::block_on(async {
+        let (swarm, mut code) = (node.engine().swarm().await?, 0);
+        let mut ending = Vec::new();
+        for stack in &args.stacks {
+            stacks::check_name(stack)?;
+            let removed = swarm.remove_stack(stack, &mut print_progress).await?;
+            if removed.count == 0 && volumes.removable.is_empty() {
+                eprintln!("Nothing found in stack: {stack}");
+            }
+            code |= print_failures(removed.failures);
+            ending.extend(removed.services);
+            if !args.detach {
+                swarm.wait_for_tasks_to_stop(&ending).await?;
+            }
+        }
+        if args.volumes {
+            swarm.wait_for_tasks_to_stop(&ending).await?;
+            code |= remove_volumes(&swarm, args, volumes).await?;
+        }
+        Ok(code)
+    })
+}
+
+/// Lists the volumes and asks, before anything is removed.
+fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
+    let volumes =
+        context::block_on(async { Ok(node.engine().swarm().await?.list_stack_volumes(&args.stacks).await?) })?;
+    let kept = volumes.kept.iter().map(|(volume, reason)| format!("volume {} is kept: {reason}", describe(volume)));
+    print_warnings(&Vec::from_iter(kept));
+    if args.force || volumes.removable.is_empty() {
+        return Ok(volumes);
+    }
+    print_warnings(&volumes.failures);
+    #[allow(clippy::cast_precision_loss)]
+    let row = |volume: &StackVolume| {
+        let size = volume.size.map_or_else(|| "N/A".to_owned(), |bytes| human::size(bytes as f64, 3));
+        serde_json::json!({ "Node": volume.node, "Name": volume.name, "Size": size })
+    };
+    let columns = [("NODE", "Node"), ("VOLUME", "Name"), ("SIZE", "Size")];
+    List { columns: &columns, more: &[], rows: volumes.removable.iter().map(row).collect() }.print(None, None)?;
+    if !prompt_confirmation("WARNING! This will remove these volumes and their data.")? {
+        bail!("nothing was removed: answer y, or use --force");
+    }
+    Ok(volumes)
+}
+
+/// Returns the exit code.
+async fn remove_volumes(swarm: &Swarm, args: &Remove, mut volumes: StackVolumes) -> Result<i32> {
+    // A task that was starting may have created a volume since the first list.
+    let StackVolumes { removable: mut added, mut failures, .. } = swarm.list_stack_volumes(&args.stacks).await?;
+    added.retain(|volume| !volumes.has_listed(volume));
+    if args.force {
+        volumes.removable.append(&mut added);
+    }
+    for volume in &added {
+        eprintln!("Volume {} was not listed, and is kept: run the command again", describe(volume));
+    }
+    for (volume, result) in volumes.removable.iter().zip(swarm.remove_stack_volumes(&volumes.removable).await?) {
+        match result {
+            Ok(()) => output::print_line(format!("Removed volume {}", describe(volume)))?,
+            Err(error) => failures.push(error),
+        }
+    }
+    Ok(print_failures(failures) | i32::from(!added.is_empty()))
+}
+
+fn describe(volume: &StackVolume) -> String {
+    printable::line(&format!("{} on {}", volume.name, volume.node))
+}
+
+/// Returns the exit code.
+fn print_failures(failures: Vec<skep_engine::Error>) -> i32 {
+    let code = i32::from(!failures.is_empty());
+    for error in failures {
+        eprintln!("{}", failure::to_printable_failure(&error.into()).message);
+    }
+    code
+}
