@@ -138,6 +138,8 @@ impl Follower<'_> {
             eprintln!("WARNING: service {}: {}", service.name, printable::line(&service.message));
         }
         match (release.state(), &release.failure) {
+            // Scripts take an empty output to mean that nothing has changed.
+            (ReleaseState::Succeeded, _) if release.services.iter().all(|it| it.action() == ReleaseAction::Keep) => {}
             (ReleaseState::Succeeded, _) => self.screen.print_final_message(&format!("Release {number} succeeded.")),
             (ReleaseState::Running, None) => self.screen.print_final_message(&format!(
                 "Release {number} waits for `skep service promote` or `skep service abort`."
