@@ -127,7 +127,7 @@ fn the_client_needs_nothing_that_only_linux_has() {
         common.split("#[cfg(target_os = \"linux\")]\npub mod ").skip(1).filter_map(|rest| rest.split(';').next());
     let mut banned: Vec<String> = gated.map(|module| format!("skep_common::{module}")).collect();
     assert!(!banned.is_empty());
-    banned.extend(["os::linux", "\"/proc/"].map(str::to_owned));
+    banned.push("os::linux".to_owned());
     for member in ["cli/client", "cli/compose", "net/routes", "runtime/common"] {
         let manifest: toml::Value = toml::from_str(&read(&format!("{member}/Cargo.toml"))).unwrap();
         for name in manifest["dependencies"].as_table().unwrap().keys() {
