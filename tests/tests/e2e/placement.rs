@@ -173,3 +173,27 @@ fn tasks_wait_for_another_service_and_stay_with_their_volumes() {
     one.skep(&["node", "update", "--availability", "active", &home]).ok();
     assert_eq!(wait_running(one, "files", 1)[0].node, home);
 }
+
+#[test]
+fn after_a_failed_migration_a_killed_task_returns_with_the_old_spec() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    let job = ["--name", "migrate", "--mode", "replicated-job", "--restart-condition", "none", "busybox", "true"];
+    node.skep(&[&["service", "create", "-d"], &job[..]].concat()).ok();
+    create(node, &["--name", "app", "--after", "migrate=completed", "-e", "V=1", "--restart-delay", "100ms"]).ok();
+    wait_running(node, "app", 1);
+    node.skep(&["service", "update", "-d", "--args", "false", "migrate"]).ok();
+    node.skep(&["service", "update", "-d", "--env-add", "V=2", "app"]).ok();
+    let running = || node.skep(&["ps", "-q", "--filter", "name=app."]).ok();
+    let first = running();
+    node.skep(&["kill", &first]).ok();
+    let second = wait_until(Duration::from_secs(30), "a replacement", || {
+        Some(running()).filter(|id| !id.is_empty() && *id != first).ok_or(format!("{:#?}", swarm::tasks(node, "app")))
+    });
+    assert_eq!(node.skep(&["exec", &second, "sh", "-c", "echo $V"]).ok(), "1");
+    let failed = node.skep(&["service", "update", "--env-add", "V=3", "app"]);
+    assert!(failed.code != 0 && failed.stderr.contains("service migrate has failed"), "{failed}");
+    node.skep(&["service", "rollback", "app"]).ok();
+    assert_eq!(running(), second);
+}

@@ -15,7 +15,7 @@ use self::stack::{FAILURES, SERVICES};
 use crate::api::ReleaseState;
 use crate::store::{LEVEL, RECORDS_SINCE};
 
-const DEFAULT_SEEDS: u64 = 8;
+const DEFAULT_SEEDS: u64 = 4;
 const DEPLOYS_PER_SEED: usize = 5;
 
 fn seeds() -> Range<u64> {

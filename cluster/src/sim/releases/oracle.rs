@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::stack::{File, dependency_of, good_fate, is_job};
+use super::stack::{File, SERVICES, dependency_of, good_fate, is_job};
 use crate::sim::{Container, Fate, World};
 
 /// How long a service may be down after the last fault: a restart delay, and the steps of a few tasks.
@@ -16,7 +16,7 @@ pub(super) struct Oracle {
     proven: BTreeSet<String>,
     /// For each service that has been up, the seconds for which it has been down.
     down_seconds: BTreeMap<String, usize>,
-    /// Services that may be down because a bad image of their own was allowed to start.
+    /// Services that may be down because they were pruned, or a bad image of their own was allowed to start.
     broken: BTreeSet<String>,
 }
 
@@ -50,7 +50,7 @@ impl Oracle {
         let file = self.files.last().unwrap();
         let bad = file.iter().filter(|(name, image)| self.fates[*image] != good_fate(name) && self.may_run(image));
         self.broken.extend(Vec::from_iter(bad.map(|(name, _)| name.to_string())));
-        self.down_seconds.retain(|name, _| file.contains_key(name.as_str()) && !self.broken.contains(name));
+        self.down_seconds.retain(|name, _| !self.broken.contains(name));
         for (name, seconds) in &self.down_seconds {
             assert!(*seconds <= DOWN_SECONDS_MAX, "{name} was up and stays down");
         }
@@ -61,6 +61,12 @@ impl Oracle {
         let name = service_of(image);
         let mut files = self.files.iter().filter(|file| file.get(name).is_some_and(|other| other == image));
         files.any(|file| dependency_of(name).is_none_or(|other| self.proven.contains(&file[other])))
+    }
+
+    /// Notes the file that the stack is to become.
+    pub(super) fn add_file(&mut self, file: File) {
+        self.broken.extend(SERVICES.into_iter().filter(|name| !file.contains_key(name)).map(String::from));
+        self.files.push(file);
     }
 
     pub(super) fn note_fault(&mut self) {

@@ -165,7 +165,7 @@ impl Scenario {
         if method != Method::Updates {
             self.world.asked(|it| ReleaseControl::start_release(it, Request::new(request)).now_or_never()).unwrap();
         }
-        self.oracle.files.push(file.clone());
+        self.oracle.add_file(file.clone());
         self.oracle.note_fault();
         self.last_deployed = file;
     }
@@ -232,7 +232,7 @@ impl Scenario {
             match self.state() {
                 Some(ReleaseState::Succeeded) => self.last_good.clone_from(&self.last_deployed),
                 Some(ReleaseState::RollingBack | ReleaseState::RolledBack) if self.state() != before => {
-                    self.oracle.files.push(self.last_good.clone());
+                    self.oracle.add_file(self.last_good.clone());
                 }
                 _ => {}
             }
