@@ -1,3 +1,4 @@
+//! Tests of flow control, cuts, heartbeats and invalid frames.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
