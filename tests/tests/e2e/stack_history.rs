@@ -180,3 +180,34 @@ volumes: {{files: {{}}, shared: {{}}, data: {{}}, kept: {{external: true, name: 
     });
     assert_eq!(volumes()[1], "");
 }
+
+#[test]
+fn the_same_file_retries_a_paused_update() {
+    let lab = new_swarm(1);
+    let file = |check: &str| {
+        format!(
+            "services: {{web: {{image: busybox, command: [sh, -c, '{check} && exec sleep 1000'], stop_signal: SIGKILL,
+  volumes: ['d:/d'], deploy: {{restart_policy: {{condition: none}}}}}}}}\nvolumes: {{d: {{}}}}"
+        )
+    };
+    with_file(&lab, "deploy", &file("true")).ok();
+    swarm::wait_running(lab.node(1), "s_web", 1);
+    with_file(&lab, "deploy --fail-on-rollback", &file("test -e /d/ready")).fails(1);
+    run(lab.node(1), "run --rm -v s_d:/d busybox touch /d/ready").ok();
+    assert_eq!(with_file(&lab, "deploy", &file("test -e /d/ready")).ok(), "Updating service s_web");
+    swarm::wait_running(lab.node(1), "s_web", 1);
+}
+
+#[test]
+fn a_stack_that_is_too_large_for_a_release_is_still_deployed() {
+    let lab = new_swarm(1);
+    fs::write(lab.directory().join("large"), "x".repeat(500_000)).unwrap();
+    let list = |suffix: &str| Vec::from_iter((0..16).map(|index| format!("c{index}{suffix}"))).join(", ");
+    let (names, configs) = (list(""), list(": {file: large}"));
+    let file = format!("services: {{web: {{image: busybox, scale: 0, configs: [{names}]}}}}\nconfigs: {{{configs}}}");
+    with_file(&lab, "deploy --atomic", &file).fails_saying(1, &["--atomic is not possible", "7 MiB"]);
+    assert_eq!(run(lab.node(1), "config ls -q").ok(), "");
+    let deployed = with_file(&lab, "deploy --detach=false", &file);
+    assert_has(&deployed.stderr, &["not in the stack's history"]);
+    assert_has(&deployed.ok(), &["Creating config s_c15", "Creating service s_web"]);
+}

@@ -133,20 +133,24 @@ fn minimal_version(full: &DesiredStack) -> DesiredStack {
 
 /// Copies as much of `value` to the object or array at `parent` as leaves the spec valid.
 fn copy_valid_parts(spec: &mut Value, parent: &str, value: &Value) {
+    let is_valid = |spec: &Value| serde_json::from_value(spec.clone()).is_ok_and(|it| ValidatedSpec::new(&it).is_ok());
     let fields = value.as_object().into_iter().flatten().map(|(key, part)| (key.as_str(), part));
     for (key, part) in fields.chain(value.as_array().into_iter().flatten().map(|part| ("", part))) {
-        let mut candidate = spec.clone();
+        let (mut candidate, previous) = (spec.clone(), spec.clone());
         match candidate.pointer_mut(parent).unwrap() {
             Value::Array(items) => items.push(part.clone()),
             object => object[key] = part.clone(),
         }
-        if serde_json::from_value(candidate.clone()).is_ok_and(|it| ValidatedSpec::new(&it).is_ok()) {
+        if is_valid(&candidate) {
             *spec = candidate;
         } else if let Value::Object(object) = spec.pointer_mut(parent).unwrap()
             && (part.is_object() || part.is_array())
         {
             object.entry(key).or_insert(if part.is_object() { json!({}) } else { json!([]) });
             copy_valid_parts(spec, &format!("{parent}/{key}"), part);
+            if !is_valid(spec) {
+                *spec = previous;
+            }
         }
     }
 }

@@ -9,6 +9,7 @@ use skep_image::Reference;
 use super::require_single_platform;
 use crate::args::image::{Prune, Remove, Tag};
 use crate::commands::all_nodes;
+use crate::commands::compose::project::print_warnings;
 use crate::commands::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use crate::context::Node;
 use crate::failure::for_each_name;
@@ -51,7 +52,8 @@ pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
 
 /// Prunes without prompting, prints the removed images, and returns the bytes reclaimed.
 pub(crate) fn prune_images_without_prompt(node: &Node, request: &PruneImages) -> Result<u64> {
-    let pruned = node.engine().prune_images(request)?;
+    let (pruned, warning) = node.engine().prune_images_with_warning(request)?;
+    print_warnings(warning.as_slice());
     print_removed("Deleted Images:", &format_pruned_images(&pruned.images_deleted))?;
     Ok(pruned.space_reclaimed)
 }
