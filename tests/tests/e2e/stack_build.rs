@@ -19,7 +19,7 @@ const DOCKERFILE: &str = "FROM busybox\nCOPY data /data\nCOPY version /version\n
 const STACK: &str = "services:
   web:
     image: nginx
-    build: .
+    build: {context: ., network: host}
     command: sleep 1000
     stop_signal: SIGKILL
     deploy: {mode: global, update_config: {monitor: 100ms, parallelism: 0}}
@@ -121,7 +121,7 @@ impl Fixture {
 
 fn is_running(arguments: &[&str]) -> bool {
     let mut pids = fs::read_dir("/proc").unwrap().flatten().filter_map(|it| it.file_name().to_str()?.parse().ok());
-    pids.any(|pid| lab::words(pid, "cmdline").iter().filter(|word| !word.is_empty()).eq(arguments))
+    pids.any(|pid| lab::words(pid, "cmdline") == arguments)
 }
 
 #[test]
@@ -179,10 +179,13 @@ fn a_cut_during_a_build_or_a_transfer_leaves_nothing() {
     let fixture = Fixture::new(0);
     // A duration that identifies this test's processes.
     let seconds = format!("600.{}", std::process::id());
-    let is_stalled = || is_running(&["sleep", &seconds]);
+    let is_stalled = || is_running(&["/bin/sleep", &seconds]);
     let cut_when = |mut command: Command, is_ready: &dyn Fn() -> bool| {
-        let client = program::start(&mut command).unwrap();
-        wait_until(LIMIT, "the command to stall", || is_ready().then_some(()).ok_or("it has not".to_owned()));
+        let mut client = program::start(&mut command).unwrap();
+        wait_until(LIMIT, "the command to stall", || {
+            (is_ready() || !client.is_running()).then_some(()).ok_or("it has not".to_owned())
+        });
+        assert!(client.is_running(), "{}", client.finish(LIMIT).unwrap());
         fixture.remote.cut();
         assert_ne!(client.finish(LIMIT).unwrap().code, 0);
         fixture.remote.wait_until_idle();
@@ -193,14 +196,14 @@ fn a_cut_during_a_build_or_a_transfer_leaves_nothing() {
     fixture.write("Dockerfile", "FROM scratch\nCOPY data /\n");
     fixture.build_on_laptop(&["-t", "app"]);
     let (skep, half) = (skep::binary().unwrap().display().to_string(), DATA_BYTES / 2);
-    fixture.install_docker(&format!("{skep} \"$@\" | head -c {half}\n[ \"$2\" != save ] || exec sleep {seconds}"));
+    fixture.install_docker(&format!("{skep} \"$@\" | head -c {half}\n[ \"$2\" != save ] || exec /bin/sleep {seconds}"));
     let is_unpacking = || {
         let mut files = fixture.stored("work").into_iter().flat_map(fs::read_dir).flatten().flatten();
         files.any(|file| file.path().join("diff/data").exists()) && is_stalled()
     };
     cut_when(fixture.remote_command("docker", &["push", "--to-host", "app"]), &is_unpacking);
 
-    fixture.write("Dockerfile", &format!("FROM busybox\nRUN [\"sleep\", \"{seconds}\"]\n"));
+    fixture.write("Dockerfile", &format!("FROM busybox\nRUN [\"/bin/sleep\", \"{seconds}\"]\n"));
     cut_when(fixture.remote_command("skep", &DEPLOY), &is_stalled);
     let files = fs::read_dir(fixture.directory.join("tmp")).unwrap().flatten().map(|file| file.path());
     assert_eq!(files.collect::<Vec<_>>(), [] as [PathBuf; 0]);

@@ -1,6 +1,5 @@
 //! Runs the builder's commands so that they end with the connection.
 
-use std::fs;
 use std::process::{Child, ChildStdout, Command};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,6 +8,8 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How many intervals a builder gets to clean up after its subprocesses.
+const CLEANUP_POLLS: u32 = 500;
 
 static STATE: Mutex<State> = Mutex::new(State { running: Vec::new(), is_stopped: false });
 
@@ -24,17 +25,40 @@ fn state() -> MutexGuard<'static, State> {
 
 /// Ends running builds and exports, and lets no others start. Call it before the process exits.
 pub fn stop_programs() {
-    let mut locked = state();
-    locked.is_stopped = true;
-    locked.running.iter().copied().for_each(terminate_tree);
+    state().is_stopped = true;
+    // The subprocesses end first, so that the builder sees a failed build and removes its containers and files.
+    let subprocesses = descendants(&state().running);
+    terminate(&subprocesses);
+    for _ in (0..CLEANUP_POLLS).take_while(|_| !subprocesses.is_empty() && !state().running.is_empty()) {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    let state = state();
+    terminate(&descendants(&state.running));
+    terminate(&state.running);
 }
 
-/// Sends SIGTERM to a process and, on Linux, to its descendants. A process group would cut them off from the terminal.
-fn terminate_tree(pid: Pid) {
-    let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).into_iter().flatten().flatten();
-    let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
-    children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)).for_each(terminate_tree);
-    kill_process(pid, Signal::TERM).ok();
+fn terminate(pids: &[Pid]) {
+    for pid in pids {
+        kill_process(*pid, Signal::TERM).ok();
+    }
+}
+
+/// The processes below `roots`; none without `ps`. A separate process group would cut a builder off from the terminal.
+fn descendants(roots: &[Pid]) -> Vec<Pid> {
+    if roots.is_empty() {
+        return Vec::new();
+    }
+    let Ok(table) = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output() else { return Vec::new() };
+    let parse_row = |row: &str| {
+        let mut pids = row.split_whitespace().map(|pid| Pid::from_raw(pid.parse().ok()?));
+        Some((pids.next()??, pids.next()??))
+    };
+    let mut rows: Vec<(Pid, Pid)> = String::from_utf8_lossy(&table.stdout).lines().filter_map(parse_row).collect();
+    let mut found = Vec::new();
+    while let Some(row) = rows.iter().position(|(_, parent)| roots.contains(parent) || found.contains(parent)) {
+        found.push(rows.swap_remove(row).0);
+    }
+    found
 }
 
 /// A running program, which is killed when this is dropped.

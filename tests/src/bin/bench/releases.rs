@@ -3,15 +3,13 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use skep_tests::ssh::Remote;
-use skep_tests::{Lab, program, swarm};
+use skep_tests::{Lab, swarm};
 
 use crate::files;
-use crate::measure::{median, ms, peak_of_tree, timed};
+use crate::measure::{median, ms, peak, timed};
 
 const IMAGE_MIB: usize = 100;
 /// The sizes of the images for which the client's memory is compared.
@@ -96,18 +94,12 @@ impl Bench<'_> {
     }
 
     fn measure_memory(&self) -> Result<()> {
-        println!("peak memory of the client, ssh and the export together; target: the same for both");
+        println!("peak memory of the client process while it sends a whole image; target: the same for both");
         self.write("Dockerfile", "FROM scratch\nCOPY data /data\n")?;
         for mib in MEMORY_MIB {
             files::file(&self.directory.join("data"), mib)?;
             timed(&mut self.on_node(2, &["build", "-t", "data", "."]))?;
-            let mut client = program::start(&mut self.over_ssh(&["image", "push", "--to-host", "data"]))?;
-            let mut peak = 0;
-            while client.is_running() {
-                peak = peak.max(peak_of_tree(client.pid()));
-                thread::sleep(Duration::from_millis(5));
-            }
-            client.finish(Duration::from_secs(10))?.success()?;
+            let peak = peak(&mut self.over_ssh(&["image", "push", "--to-host", "data"]))?;
             println!("an image of {mib} MiB: {:.1} MB", peak as f64 / 1e6);
         }
         Ok(())
