@@ -139,6 +139,18 @@ fn all_nodes_run_the_built_image_and_only_missing_layers_are_sent() {
 }
 
 #[test]
+fn a_build_for_the_native_platform_prefers_a_local_base_image_to_the_registry() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["pull", "busybox:1.28.3"]).ok();
+    node.skep(&["tag", "busybox:1.28.3", "busybox:latest"]).ok();
+    let platform = node.skep(&["image", "inspect", "--format={{.Os}}/{{.Architecture}}", "busybox"]).ok();
+    fs::write(node.home.join("Dockerfile"), "FROM busybox\nCMD cat /etc/busybox-tag\n").unwrap();
+    finish(node.command(&["build", "--platform", &platform, "-t", "app"]).arg(&node.home).env("PATH", "/usr/bin")).ok();
+    assert_eq!(node.skep(&["run", "--rm", "app"]).ok(), "1.28.3");
+}
+
+#[test]
 fn docker_builds_and_exports_the_image() {
     let fixture = Fixture::new(0);
     let daemon = Dockerd::start(&fixture.lab, fixture.laptop(), &["--bridge=none", "--iptables=false"]).unwrap();

@@ -22,7 +22,7 @@ use std::process::{Command, ExitStatus, Stdio};
 
 pub use skep_buildkit::BuildImage;
 use skep_common::files::{FileLock, make_directory};
-use skep_image::{Environment, ImageId, NoProgress, PullError, Reference, Registries, SavedImage};
+use skep_image::{Environment, ImageId, NoProgress, Platform, PullError, Reference, Registries, SavedImage};
 use skep_runtime::kernel::remove_with_mounts;
 use skep_runtime::{Roots, Runtime};
 
@@ -123,10 +123,13 @@ impl Engine {
         }
         instructions::reject_unknown(request)?;
         place.logins = request.logins.as_deref().map(AuthFile::create).transpose()?;
-        if !request.pull {
-            request.base_images().iter().try_for_each(|name| place.import_base_image(runtime, name, request))?;
+        let mut request = request.clone();
+        if !request.pull && place.import_base_images(runtime, &request)? {
+            // With any --platform, buildah prefers a registry's image to the local one of the same name.
+            let native = Platform { variant: None, ..Platform::host() }.to_string();
+            request.options.retain(|(name, value)| name != "platform" || *value != native);
         }
-        let id = place.run_buildah_build(request, streams)?;
+        let id = place.run_buildah_build(&request, streams)?;
         let archive = place.directory.join("image.tar");
         place.export_image_archive(&id, &archive, request.tags.first())?;
         let file = File::open(&archive).map_err(Error::file("open", &archive))?;
@@ -222,17 +225,27 @@ impl BuildDir {
         command
     }
 
-    /// Imports a local image into buildah's storage.
-    fn import_base_image(&self, runtime: &Runtime, name: &str, request: &BuildImage) -> Result<()> {
+    /// Imports the local base images. Returns whether the Dockerfile names some, and all of them are local.
+    fn import_base_images(&self, runtime: &Runtime, request: &BuildImage) -> Result<bool> {
+        let names = request.base_images();
+        let mut are_local = !names.is_empty();
+        for name in &names {
+            are_local &= self.import_base_image(runtime, name, request)?;
+        }
+        Ok(are_local)
+    }
+
+    /// Imports a local image into buildah's storage. Returns whether there is one.
+    fn import_base_image(&self, runtime: &Runtime, name: &str, request: &BuildImage) -> Result<bool> {
         let platform = PlatformChoice::read(request.values("platform").next())?;
-        let Ok(name) = name.parse::<Reference>() else { return Ok(()) };
+        let Ok(name) = name.parse::<Reference>() else { return Ok(false) };
         let found = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
         let fits = found.iter().all(|saved| platform.check(&name.familiar_reference(), &saved.image).is_ok());
-        let Some(base) = found.first().filter(|_| fits && name.digest().is_none()) else { return Ok(()) };
+        let Some(base) = found.first().filter(|_| fits && name.digest().is_none()) else { return Ok(false) };
         let kept = cache::cached_base_image_name(&base.image.id);
         let known = self.buildah_command().args(["tag", &kept, &name.canonical()]).stderr(Stdio::null()).status();
         if known.is_ok_and(|status| status.success()) {
-            return Ok(());
+            return Ok(true);
         }
         let path = self.directory.join("base.tar");
         skep_image::save(runtime.images(), &found, File::create(&path).map_err(Error::file("create", &path))?)?;
@@ -247,7 +260,8 @@ impl BuildDir {
         check_exit_status(
             "import of an image",
             self.buildah_command().args(["tag", &id, &name.canonical(), &kept]).status(),
-        )
+        )?;
+        Ok(true)
     }
 
     fn run_buildah_build(&self, request: &BuildImage, streams: BuildStreams) -> Result<String> {
