@@ -23,6 +23,7 @@ mod copy;
 mod daily_work;
 mod dashboard;
 mod data_root;
+mod deploy_guide;
 mod deploys;
 mod disk_pressure;
 mod distribution;
