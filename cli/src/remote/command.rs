@@ -13,7 +13,7 @@ use skep_client::message::{self, Request};
 
 use super::policy::ParsedCommand;
 use super::requests;
-use crate::args::{Cli, Command, Global, service, stack, usage};
+use crate::args::{Cli, Command, Global, stack, usage};
 use crate::commands;
 use crate::format::output;
 
@@ -32,7 +32,6 @@ pub(crate) fn run_client_command(socket: &str, global: Global) -> Result<i32> {
     };
     let command = ParsedCommand::new(&matches);
     command.check()?;
-    message::send(parent, &matches!(cli.command, Some(Command::Service(service::Command::Exec(_)))))?;
     requests::WITH_REGISTRY_AUTH.store(command.is_set("with_registry_auth"), Ordering::Relaxed);
     if command.reads_stdin() {
         requests::call::<()>(&Request::Stdin)?;

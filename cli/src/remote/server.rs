@@ -26,8 +26,6 @@ use crate::{docker_host, failure};
 
 /// How long a manager has to answer before the client tries the next one.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time between the signals that end a command whose client is gone.
-const STOP_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Supervision {
     is_connected: bool,
@@ -38,8 +36,6 @@ enum Event {
     Control(Control),
     Disconnected,
     ImagesRequested,
-    /// The command is `service exec`. It forwards signals to its process, which without a terminal would otherwise run on.
-    ExecRequested,
     /// The command has exited, and is not yet reaped, so its process ID is still safe to signal.
     Exited,
 }
@@ -117,24 +113,18 @@ fn run_session(
 /// Passes the client's events on until the command has exited, and ends the command when the client is gone.
 fn supervise(command: Pid, terminals: &Terminals, events: &Receiver<Event>) -> Result<Supervision> {
     let mut state = Supervision { is_connected: true, has_images: false };
-    // By default only SIGKILL, because `service attach` would pass any other signal on to the task.
-    let mut stop_signals = [].iter();
     loop {
-        let event = match state.is_connected {
-            true => events.recv()?,
-            false => events.recv_timeout(STOP_INTERVAL).unwrap_or(Event::Disconnected),
-        };
-        match event {
+        match events.recv()? {
             Event::Control(Control::Signal(name)) => kill(command, name.parse::<Signal>()?)?,
             Event::Control(Control::Resize(rows, columns)) => {
                 terminals.resize(rows, columns)?;
                 kill(command, Signal::SIGWINCH)?;
             }
             Event::ImagesRequested => state.has_images = true,
-            Event::ExecRequested => stop_signals = [Signal::SIGHUP, Signal::SIGTERM].iter(),
             Event::Disconnected | Event::Control(_) => {
                 state.is_connected = false;
-                kill(command, stop_signals.next().copied().unwrap_or(Signal::SIGKILL))?;
+                // `service attach` would pass any other signal on to the task.
+                kill(command, Signal::SIGKILL)?;
             }
             Event::Exited => return Ok(state),
         }
@@ -196,12 +186,7 @@ fn relay_requests(
             return io::Result::Ok(socket);
         }
     };
-    let first = accept()?;
-    message::send(&first, arguments)?;
-    // The answer says whether the command is `service exec`. There is none after a usage error.
-    if message::receive(first).unwrap_or(false) {
-        events.send(Event::ExecRequested).ok();
-    }
+    message::send(accept()?, arguments)?;
     loop {
         let (socket, connection, events) = (accept()?, connection.clone(), events.clone());
         // The command reports a request that fails.

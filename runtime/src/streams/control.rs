@@ -13,6 +13,7 @@
 //! | `w` | from the client | terminal size: rows, columns, two bytes each, big endian |
 //! | `o` | from the client | nobody reads the output any more |
 //! | `l` | from the client | it leaves, and the input stays open |
+//! | `t` | from the client | terminate the exec's processes if it disconnects; helpers up to 0.2.0 ignore it |
 //! | `h` | from the client | keepalive of a hold; shims up to 0.2.0 ignore it |
 //! | `1` `2` | to the client | standard output, standard error |
 //! | `b` | to the client | [`ExecStarted`] as JSON: the program that was ordered runs |
@@ -49,6 +50,7 @@ pub(crate) mod kind {
     pub(crate) const WINDOW: u8 = b'w';
     pub(crate) const END_OF_OUTPUT: u8 = b'o';
     pub(crate) const LEAVE: u8 = b'l';
+    pub(crate) const TERMINATE_ON_DISCONNECT: u8 = b't';
     pub(crate) const KEEPALIVE: u8 = b'h';
     pub(crate) const EXEC_STARTED: u8 = b'b';
     pub(crate) const EXEC_FAILED: u8 = b'f';

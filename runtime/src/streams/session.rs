@@ -9,6 +9,7 @@
 //! A session may be dropped at any time: the program runs on, and what it prints goes where it would go without a client
 //! (the log of a container; nowhere for an executed program).
 
+use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::kernel::process;
 use crate::kernel::process::ProcessId;
 use crate::runtime::Runtime;
+use crate::streams::control::{self, kind};
 
 /// A connection to the streams of a program in a container.
 #[derive(Debug)]
@@ -94,6 +96,15 @@ impl Session {
 
     pub(crate) fn with_settings(self, terminal: bool, takes_input: bool, warnings: Vec<String>) -> Self {
         Self { terminal, takes_input, warnings, ..self }
+    }
+
+    /// Makes an exec process and its children end if this session closes without detaching. Call it before sending input.
+    ///
+    /// # Errors
+    /// The session is closed.
+    pub fn terminate_on_disconnect(&self) -> Result<()> {
+        let frame = control::encode_frame(kind::TERMINATE_ON_DISCONNECT, b"");
+        (&self.socket).write_all(&frame).map_err(Error::syscall_error("write to the session"))
     }
 
     /// Whether the program has a terminal: one stream of output, whose window has a size.

@@ -56,7 +56,7 @@ impl Fixture {
     }
 
     fn start_sleeping_exec(&self) -> Followed {
-        let mut exec = self.follow("service exec web sh -c 'echo ready; exec sleep 4242'");
+        let mut exec = self.follow("service exec web sh -c 'sleep 4242 & echo ready; wait'");
         exec.until("ready");
         exec
     }
@@ -135,7 +135,10 @@ fn sessions_behave_as_on_the_manager_and_end_with_the_connection() {
     it.sh("$skep node ls >/dev/full").fails_saying(1, &["cannot write the output"]);
     terminals_work(&it);
 
-    let exec = it.start_sleeping_exec();
+    it.sh("$skep service exec web sh -c 'sleep 4343 >/dev/null 2>&1 &'").ok();
+    let mut exec =
+        it.follow(r#"service exec web sh -c 'trap "" HUP TERM; setsid sleep 4242 & echo ready; sleep 4242'"#);
+    exec.until("ready");
     it.remote.cut();
     assert_eq!(exec.finish().unwrap(), 1);
     it.wait_until_nothing_is_left();
@@ -145,6 +148,7 @@ fn sessions_behave_as_on_the_manager_and_end_with_the_connection() {
         assert_eq!(exec.finish().unwrap(), 128 + signal as i32);
         it.wait_until_nothing_is_left();
     }
+    assert!(it.sh("$skep service exec web ps").ok().contains("sleep 4343"));
     ports_are_forwarded_until_a_cut(&it);
     a_cut_stores_no_partial_secret(&it);
     let mut run = it.follow("service run web sh -c 'echo ready; exec sleep 4242'");

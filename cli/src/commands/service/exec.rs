@@ -20,8 +20,14 @@ pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
         }),
         false => {
             let own_end = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
-            session::relay_task_session(node, own_end, async |swarm| Ok(swarm.exec_in_task(&task, options).await?))
-                .map(exec::exec_exit_code)
+            session::relay_task_session(node, own_end, async |swarm| {
+                let opened = swarm.exec_in_task(&task, options).await?;
+                if crate::remote::is_active() {
+                    opened.session.terminate_on_disconnect()?;
+                }
+                Ok(opened)
+            })
+            .map(exec::exec_exit_code)
         }
     };
     outcome.map_err(|error| {

@@ -5,7 +5,7 @@
 //! outlives a client that detaches: the program's output still has to be read, and closing the last descriptor of a
 //! terminal's master would hang up the programs on it.
 //!
-//! Invariants: one thread; nothing in the loop blocks; one bounded read per turn and stream, so that no stream keeps the
+//! Invariants: one thread; nothing blocks while a client is connected; one bounded read per turn and stream, so that no stream keeps the
 //! others, the client's messages or the program's end waiting; what waits for either side is bounded.
 
 use std::os::fd::{AsFd, BorrowedFd};
@@ -16,6 +16,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
 use super::ExecOptions;
+use super::terminate::terminate_session;
 use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::events::Journal;
@@ -111,7 +112,17 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
         false => socket.try_clone().and_then(FramedSocket::new).ok(),
     };
     let (program, hangs_up) = (child.pid, order.options.hangs_up);
-    Ok(Some(Helper { program, told, signals, client, hangs_up, ends, exit_code: None, left: [DRAIN_MAX; 2] }))
+    Ok(Some(Helper {
+        program,
+        told,
+        signals,
+        client,
+        hangs_up,
+        terminates: false,
+        ends,
+        exit_code: None,
+        left: [DRAIN_MAX; 2],
+    }))
 }
 
 fn build_exec_process(base: &Process, options: &ExecOptions) -> Process {
@@ -174,6 +185,8 @@ struct Helper {
     client: Option<FramedSocket>,
     /// Hang up on the program if the client disconnects without detaching.
     hangs_up: bool,
+    /// End the program and its children in that case.
+    terminates: bool,
     ends: HostStdio,
     /// The program's exit code, once it has exited.
     exit_code: Option<i32>,
@@ -207,6 +220,9 @@ impl Helper {
             }
             if self.client.as_ref().is_some_and(FramedSocket::is_closed) {
                 self.client = None;
+                if std::mem::take(&mut self.terminates) {
+                    terminate_session(self.program);
+                }
                 match self.hangs_up {
                     true => self.ends.close_all_streams(),
                     false => self.ends.close_stdin_after_flush(),
@@ -216,6 +232,10 @@ impl Helper {
                 && OUTPUTS.into_iter().all(|stream| self.drain_output_after_exit(stream, &mut buffer))
             {
                 self.send_exit_and_flush(exit_code);
+                // A signal that the client has forwarded, or a broken pipe, ends only the program itself.
+                if self.client.take().is_some() && self.terminates && exit_code > 128 {
+                    terminate_session(self.program);
+                }
                 return 0;
             }
         }
@@ -289,6 +309,7 @@ impl Helper {
                     }
                 }
                 kind::END_OF_OUTPUT => self.ends.close_outputs(),
+                kind::TERMINATE_ON_DISCONNECT => self.terminates = true,
                 kind::LEAVE => leaves = true,
                 _ => {}
             }

@@ -5,6 +5,7 @@
 //! a socket for as long as it runs.
 
 pub(crate) mod helper;
+mod terminate;
 
 use std::io;
 use std::io::Write;

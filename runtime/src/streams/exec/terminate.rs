@@ -1,0 +1,51 @@
+//! Ends an exec process and the processes that it has started.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use nix::unistd::{Pid, getsid};
+use skep_common::procfs::ProcessStat;
+
+use crate::kernel::process::{ProcessId, signal_if_alive};
+
+/// How long processes have to exit after each signal.
+const GRACE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Sends SIGHUP, SIGTERM and SIGKILL to the session of `leader` and its descendants, until none is left.
+pub(super) fn terminate_session(leader: i32) {
+    let mut members = BTreeMap::new();
+    for signal in [libc::SIGHUP, libc::SIGTERM, libc::SIGKILL] {
+        let (started, mut is_due) = (Instant::now(), true);
+        while is_due || started.elapsed() < GRACE {
+            refresh_members(leader, &mut members);
+            if members.is_empty() {
+                return;
+            }
+            for member in members.values().filter(|_| is_due || signal == libc::SIGKILL) {
+                if let Err(error) = signal_if_alive(*member, signal) {
+                    tracing::warn!(%error, pid = member.pid, "cannot signal a process of the exec");
+                }
+            }
+            is_due = false;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+/// A descendant in another session, as under `su`, stays a member after its parent has exited.
+fn refresh_members(leader: i32, members: &mut BTreeMap<i32, ProcessId>) {
+    members.retain(|_, member| member.is_alive());
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut processes: Vec<_> = pids.filter_map(|pid| Some((pid, ProcessStat::of(pid)?))).collect();
+    // Parents come before their children.
+    processes.sort_by_key(|(_, stat)| stat.start_ticks);
+    for (pid, stat) in processes {
+        let process = ProcessId { pid, start_time: stat.start_ticks };
+        let is_in_session = getsid(Some(Pid::from_raw(pid))) == Ok(Pid::from_raw(leader));
+        if (is_in_session || members.contains_key(&stat.parent)) && process.is_alive() {
+            members.insert(pid, process);
+        }
+    }
+}
