@@ -87,8 +87,14 @@ fn find_in_file(text: &str, registry: &str, repository: &str) -> Result<Option<L
     }
     let path = format!("{registry}/{repository}/");
     let entries = file.auths.into_iter().flatten().filter(|(_, entry)| *entry != Entry::default());
-    let matching = entries.filter(|(key, _)| path.starts_with(&format!("{}/", normalize_key(key))));
-    matching.max_by_key(|(key, _)| normalize_key(key).len()).map(|(_, entry)| decode_entry(entry)).transpose()
+    let rank = |key: &str| {
+        let name = normalize_key(key);
+        // A URL serves its whole registry, whatever its path.
+        let is_url = key.contains("://") && name.split('/').next().map(normalize_key) == Some(registry);
+        path.starts_with(&format!("{name}/")).then_some(name.len()).or(is_url.then_some(0))
+    };
+    let matching = entries.filter_map(|(key, entry)| Some((rank(&key)?, entry)));
+    matching.max_by_key(|(rank, _)| *rank).map(|(_, entry)| decode_entry(entry)).transpose()
 }
 
 fn decode_entry(Entry { auth, login }: Entry) -> Result<Login> {
@@ -135,12 +141,13 @@ mod tests {
     #[test]
     fn the_longest_matching_entry_counts_and_a_missing_helper_is_an_error() {
         let text = r#"{"credHelpers": {"c.io": "not-installed"}, "auths": {"https://index.docker.io/v1/": {"auth": "dTpwOnE="},
-            "a.io": {"password": "all"}, "a.io/team": {"password": "team"}, "b.io": {}}}"#;
+            "a.io": {"password": "all"}, "a.io/team": {"password": "team"}, "b.io": {}, "https://d.io/x": {"password": "url"}}}"#;
         let password = |registry, name| find_in_file(text, registry, name).unwrap().map(|login| login.password);
         assert_eq!(password(registry_of("team/app"), "team/app").unwrap(), "p:q");
         assert_eq!(password("a.io", "team/app").unwrap(), "team");
         assert_eq!(password("a.io", "teams/app").unwrap(), "all");
         assert_eq!((password("b.io", "app"), password("a.io.example", "app")), (None, None));
+        assert_eq!(password("d.io", "app").unwrap(), "url");
         assert!(find_in_file(text, "c.io", "app").is_err());
     }
 }
