@@ -33,7 +33,8 @@ const CERTIFICATE_EXPIRY_DEFAULT_NS: i64 = 7_776_000_000_000_000;
 const HEARTBEAT_NS: i64 = 5_000_000_000;
 
 /// How long `swarm init` waits for the first heartbeat of the new node.
-const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(300);
+const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(6);
 
 /// A newly created swarm, and how to join it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,7 +141,7 @@ impl Engine {
             let swarm = self.swarm().await.ok()?;
             let request = skep_cluster::api::GetNodeRequest { r#ref: node_id.to_owned() };
             while swarm.client().get_node(request.clone()).await.ok()?.node?.network_report.is_none() {
-                tokio::time::sleep(FIRST_HEARTBEAT_TIMEOUT / 50).await;
+                tokio::time::sleep(FIRST_HEARTBEAT_POLL_INTERVAL).await;
             }
             Some(())
         };
