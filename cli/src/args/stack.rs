@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use skep_common::duration;
 
 use super::service::WaitLimits;
 use super::{ListFlags, TaskListFlags};
@@ -266,6 +267,9 @@ pub(crate) struct Remove {
     /// Do not ask before removing volumes
     #[arg(short, long, requires = "volumes")]
     pub force: bool,
+    /// Wait at most this long for the tasks to stop, and then exit with 1 (ns|us|ms|s|m|h)
+    #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
+    pub timeout: Option<i64>,
     /// Also remove the stack's volumes on all nodes, once its tasks have stopped
     #[arg(short, long)]
     pub volumes: bool,

@@ -117,7 +117,7 @@ fn change_version_and_wait(
         let swarm = node.engine().swarm().await?;
         let changed = change(&swarm).await?;
         output::print_line(name)?;
-        let options = converge::WaitOptions::new(flags.quiet, false, &flags.limits);
+        let options = converge::WaitOptions::without_deploy(flags.quiet, &flags.limits);
         converge::wait_unless_detached(&swarm, &changed.services, flags.detach, options).await?;
         Ok(0)
     })

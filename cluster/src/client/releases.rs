@@ -6,9 +6,9 @@ use super::volumes::{calls, unwrap_response};
 use super::{Client, MESSAGE_BYTES_MAX};
 use crate::api::release_control_client::ReleaseControlClient;
 use crate::api::{
-    CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListReleaseImagesRequest,
-    ListReleaseImagesResponse, ListReleasesRequest, ListReleasesResponse, Release, RemoveReleasesRequest,
-    RemoveReleasesResponse, StartReleaseRequest,
+    CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListExternalVolumesRequest,
+    ListExternalVolumesResponse, ListReleaseImagesRequest, ListReleaseImagesResponse, ListReleasesRequest,
+    ListReleasesResponse, Release, RemoveReleasesRequest, RemoveReleasesResponse, StartReleaseRequest,
 };
 use crate::error::Error;
 
@@ -26,4 +26,6 @@ calls! {
     list_release_images(ListReleaseImagesRequest) -> ListReleaseImagesResponse;
     /// Judges services as a release does.
     check_services(CheckServicesRequest) -> CheckServicesResponse;
+    /// The volumes that were external to the last removed stack service that mounted them.
+    list_external_volumes(ListExternalVolumesRequest) -> ListExternalVolumesResponse;
 }

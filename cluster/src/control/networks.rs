@@ -12,6 +12,7 @@ use crate::api::{
 };
 use crate::error::Error;
 use crate::model::{Network, NetworkSpec, Node, NodeId, Task, TaskState, subnet};
+use crate::releases::check_not_needed;
 use crate::store::{View, create, update};
 
 impl ControlService {
@@ -175,6 +176,10 @@ fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
             "network {name} is in use by service {service}: remove that, or use `service update --network-rm`"
         )));
     }
+    check_not_needed(view, &format!("network {name}"), |spec| {
+        let needs_ingress = !spec.routes.is_empty() || spec.endpoint.ports.iter().any(|port| port.is_ingress());
+        network.spec.ingress && needs_ingress || spec.task.networks.iter().any(|it| it.target == *network.id)
+    })?;
     // Tasks that are on their way out do not hold the network: it goes when the last of them has gone.
     let stays = |task: &Task| {
         is_task_live(task)

@@ -11,9 +11,10 @@ use super::volumes::delegate_unary;
 use super::{ControlService, logins};
 use crate::api::release_control_server::ReleaseControl;
 use crate::api::{
-    CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListReleaseImagesRequest,
-    ListReleaseImagesResponse, ListReleasesRequest, ListReleasesResponse, Release, ReleaseBlob, RemoveReleasesRequest,
-    RemoveReleasesResponse, RollBackBlobRequest, StartReleaseRequest, StoreAction, UpdateServiceRequest,
+    CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListExternalVolumesRequest,
+    ListExternalVolumesResponse, ListReleaseImagesRequest, ListReleaseImagesResponse, ListReleasesRequest,
+    ListReleasesResponse, Release, ReleaseBlob, RemoveReleasesRequest, RemoveReleasesResponse, RollBackBlobRequest,
+    StartReleaseRequest, StoreAction, UpdateServiceRequest,
 };
 use crate::error::Error;
 use crate::model::{BlobKind, Service, ServiceSpec};
@@ -29,6 +30,7 @@ delegate_unary! {
     remove_releases(RemoveReleasesRequest) -> RemoveReleasesResponse;
     list_release_images(ListReleaseImagesRequest) -> ListReleaseImagesResponse;
     check_services(CheckServicesRequest) -> CheckServicesResponse;
+    list_external_volumes(ListExternalVolumesRequest) -> ListExternalVolumesResponse;
 }
 
 pub(super) fn find_release(view: &View, stack: &str, number: u64) -> Result<Release, Error> {
@@ -71,6 +73,10 @@ impl ControlService {
     async fn list_release_images(&self, _: ListReleaseImagesRequest) -> Result<ListReleaseImagesResponse, Error> {
         let view = self.read_linearizable_view().await?;
         Ok(ListReleaseImagesResponse { images: view.release_images().into_iter().cloned().collect() })
+    }
+
+    async fn list_external_volumes(&self, _: ListExternalVolumesRequest) -> Result<ListExternalVolumesResponse, Error> {
+        Ok(ListExternalVolumesResponse { names: self.read_linearizable_view().await?.external_volumes() })
     }
 
     async fn check_services(&self, request: CheckServicesRequest) -> Result<CheckServicesResponse, Error> {

@@ -10,7 +10,8 @@ use crate::api::{
     ObjectKind, RemoveBlobRequest, RemoveBlobResponse,
 };
 use crate::error::Error;
-use crate::model::{Blob, BlobKind, BlobVersion, Service};
+use crate::model::{Blob, BlobKind, BlobVersion, Service, blob_references};
+use crate::releases::check_not_needed;
 use crate::store::{View, create, remove};
 
 /// The only supported template driver.
@@ -112,7 +113,9 @@ fn check_not_used_by_services(view: &View, blob: &Blob) -> Result<(), Error> {
     let (kind, name) = (blob.kind, blob.name());
     let remedy = format!("free it by `service update --{kind}-rm` or `service rm`");
     match users.as_slice() {
-        [] => Ok(()),
+        [] => check_not_needed(view, &format!("{kind} '{name}'"), |spec| {
+            blob_references(&spec.task.container).any(|(_, reference)| reference.blob_id == *blob.id)
+        }),
         [user] => Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {user}: {remedy}"))),
         users => Err(Error::in_use(format!(
             "{kind} '{name}' is in use by the following services: {}: {remedy}",

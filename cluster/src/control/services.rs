@@ -122,6 +122,7 @@ impl ControlService {
                 let id = service.id.clone();
                 service.pending_delete = true;
                 let mut actions: Vec<_> = logins::remove_unused_credentials(view, Some(&service)).collect();
+                actions.extend(view.record_external_volumes(&service));
                 actions.push(update(service));
                 Ok((actions, id))
             })

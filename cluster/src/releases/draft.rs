@@ -63,6 +63,9 @@ impl Draft {
 
     pub(super) fn remove_service(&mut self, id: &str) {
         if let Some(service) = super::live_service(&self.view, id) {
+            // Marks are only added, since a draft cannot create what it has removed.
+            let marks = self.view.record_external_volumes(&service).into_iter();
+            self.apply(marks.filter(|it| matches!(it.action, Some(Action::Create(_)))));
             self.put_service(Service { pending_delete: true, ..Service::clone(&service) });
         }
     }

@@ -37,6 +37,7 @@ pub(crate) struct Monitor {
     pub(super) elapsed_ns: i64,
     /// The release waits for an operator, which counts against no limit.
     pub(super) is_suspended: bool,
+    had_pending_removals: bool,
     stalls: BTreeMap<String, StallTimer>,
     /// `None` in the simulator, whose tasks have no sockets.
     probes: Option<BTreeMap<ProbeKey, Probe>>,
@@ -78,7 +79,7 @@ impl Monitor {
     }
 
     /// Whether `passed_ns` has reached the limit. If not, requests a pass for when it will. A limit of 0 is none.
-    fn has_reached(&mut self, passed_ns: i64, limit_ns: i64) -> bool {
+    pub(super) fn has_reached(&mut self, passed_ns: i64, limit_ns: i64) -> bool {
         if limit_ns > 0 && passed_ns < limit_ns {
             self.wake_after(limit_ns - passed_ns);
         }
@@ -92,6 +93,13 @@ impl Monitor {
     pub(super) fn has_stalled_for(&mut self, check: &ServiceCheck, limit_ns: i64) -> bool {
         let stalled_ns = self.stalls.entry(check.service_id.clone()).or_default().observe(check, self.now_ns);
         check.outcome() == ServiceOutcome::Stalled && self.has_reached(stalled_ns, limit_ns)
+    }
+
+    /// Restarts the progress timers once the pruned services are gone. It takes the stored state, since a pass may be repeated.
+    pub(super) fn observe_removals(&mut self, are_pending: bool) {
+        if std::mem::replace(&mut self.had_pending_removals, are_pending) && !are_pending {
+            self.stalls.clear();
+        }
     }
 
     pub(super) fn plan(&mut self, view: &View, stack: &str) -> Result<Arc<ReleasePlan>, Error> {

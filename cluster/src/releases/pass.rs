@@ -7,8 +7,8 @@ use skep_common::duration::SECOND_NS;
 
 use super::{Draft, Monitor, Validator, history, live_service, verdict};
 use crate::api::{
-    Release, ReleaseData, ReleaseFailure, ReleaseFailureKind, ReleaseOptions, ReleasePlan, ReleaseService,
-    ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
+    Release, ReleaseAction, ReleaseData, ReleaseFailure, ReleaseFailureKind, ReleaseOptions, ReleasePlan,
+    ReleaseService, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
 };
 use crate::error::Error;
 use crate::model::{Service, ServiceSpec};
@@ -30,6 +30,10 @@ pub(super) struct Pass<'a> {
     /// Indexes by service name.
     pub positions: BTreeMap<String, usize>,
     pub service_ids: BTreeSet<String>,
+    /// Whether services were waiting to be pruned when the pass began.
+    pub has_pending_removals: bool,
+    /// Whether one of them may keep a changed service from converging.
+    pub suspects_lock: bool,
     /// The last checks of the services that are still converging.
     unfinished: BTreeMap<usize, ServiceCheck>,
 }
@@ -61,8 +65,14 @@ fn run_pass(
         options: stored.options.clone().unwrap_or_default(),
         positions: stored.services.iter().map(|entry| entry.name.clone()).zip(0..).collect(),
         service_ids: stored.services.iter().map(|entry| entry.service_id.clone()).collect(),
+        has_pending_removals: stored
+            .services
+            .iter()
+            .any(|it| it.action() == ReleaseAction::Remove && it.stage() == ReleaseStage::Waiting),
+        suspects_lock: false,
         unfinished: BTreeMap::new(),
     };
+    pass.monitor.observe_removals(pass.has_pending_removals);
     match stored.state() {
         ReleaseState::Running => pass.advance_stages()?,
         _ => pass.advance_rollback()?,
@@ -196,7 +206,8 @@ impl Pass<'_> {
             let detail = self.unfinished.remove(&index).and_then(|check| check.detail);
             let detail =
                 detail.unwrap_or(ReleaseFailure { cause: "it has not converged".into(), ..Default::default() });
-            self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), ..detail });
+            let cause = format!("timed out: {}", detail.cause);
+            self.fail(index, ReleaseFailure { kind: ReleaseFailureKind::Timeout.into(), cause, ..detail });
         }
         true
     }

@@ -61,7 +61,7 @@ async fn check_and_probe(
         let cause = "the service was removed".to_owned();
         let detail = ReleaseFailure { service: id.into(), service_id: id.into(), cause, ..ReleaseFailure::default() };
         let outcome = ServiceOutcome::Failed.into();
-        return ServiceCheck { service_id: id.into(), outcome, detail: Some(detail), progress: 0 };
+        return ServiceCheck { service_id: id.into(), outcome, detail: Some(detail), ..ServiceCheck::default() };
     };
     let check = verdict::check_with_dependencies(view, service, u64::MAX, clock.now_ns()).check;
     if request.probe_routes && check.outcome() == ServiceOutcome::Converged && needs_probe(view, service) {

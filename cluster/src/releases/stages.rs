@@ -8,9 +8,7 @@ use crate::api::{
     ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
 };
 use crate::error::Error;
-use crate::model::{
-    Resources, Service, ServiceSpec, TaskState, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus, constraints,
-};
+use crate::model::{Service, ServiceSpec, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus};
 use crate::orchestrator::conditions::Condition;
 use crate::store::AdmissionState;
 
@@ -91,7 +89,7 @@ impl Pass<'_> {
             if service.spec_version != self.entry(index).spec_version && self.planned_spec(index).is_some_and(differs) {
                 return self.refuse(index, CHANGED_BY_HAND.to_owned());
             }
-            if stage == ReleaseStage::Done {
+            if stage == ReleaseStage::Done && !self.has_broken_down(index, &service) {
                 return;
             }
         }
@@ -111,8 +109,24 @@ impl Pass<'_> {
                 let stage =
                     if outcome == ServiceOutcome::Canary { ReleaseStage::Canary } else { ReleaseStage::Applied };
                 self.set_stage(index, stage, String::new());
-                self.track_progress(index, check, self.options.progress_timeout_ns);
+                self.note_possible_lock(index, &service, &check);
+                self.track_progress(index, check, self.progress_limit_ns());
             }
+        }
+    }
+
+    /// Whether a changed service has failed or keeps crashing since it converged. Without a limit, waiting for it might never end.
+    fn has_broken_down(&mut self, index: usize, service: &Service) -> bool {
+        if self.options.progress_timeout_ns == 0 || self.entry(index).action() == ReleaseAction::Keep {
+            return false;
+        }
+        match self.check_service(index, service).outcome() {
+            ServiceOutcome::Failed => true,
+            // A worker that exits with 0 after each batch has no failures.
+            ServiceOutcome::Stalled => {
+                self.view().tasks_of_service(&service.id).any(|task| task.is_desired_to_run() && task.failures > 0)
+            }
+            _ => false,
         }
     }
 
@@ -224,50 +238,7 @@ impl Pass<'_> {
         self.pending(ReleaseAction::Remove).filter(is_obstacle).collect()
     }
 
-    fn pending(&self, action: ReleaseAction) -> impl Iterator<Item = usize> {
+    pub(super) fn pending(&self, action: ReleaseAction) -> impl Iterator<Item = usize> {
         self.in_stage(ReleaseStage::Waiting).into_iter().filter(move |index| self.entry(*index).action() == action)
-    }
-
-    /// Removes the services that the file no longer has, once the changed ones run.
-    fn prune(&mut self) {
-        let removals: Vec<usize> = self.pending(ReleaseAction::Remove).collect();
-        let is_awaited = |index: &usize| match self.entry(*index).action() {
-            ReleaseAction::Remove => false,
-            ReleaseAction::Keep => self.options.atomic || !self.plan.route_moves.is_empty(),
-            ReleaseAction::Create | ReleaseAction::Update => true,
-        };
-        let has_any = |stages: [ReleaseStage; 2]| stages.iter().any(|it| self.in_stage(*it).iter().any(is_awaited));
-        let (is_converging, has_failed) = (
-            has_any([ReleaseStage::Waiting, ReleaseStage::Applied]),
-            has_any([ReleaseStage::Failed, ReleaseStage::Skipped]),
-        );
-        for index in removals {
-            if !is_converging && has_failed {
-                self.set_stage(index, ReleaseStage::Skipped, "it stays, because the release has failed".to_owned());
-            } else if !self.draft.is_full()
-                && (!is_converging || self.may_block_placement(index, ReleaseStage::Applied))
-            {
-                self.remove_service(index, ReleaseStage::Done);
-            }
-        }
-    }
-
-    /// Whether a service in `stage` has a task without a node, possibly because this service reserves or occupies it.
-    pub(super) fn may_block_placement(&self, index: usize, stage: ReleaseStage) -> bool {
-        let Some(holder) = self.service(index) else { return false };
-        let reserves = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
-        let has_affinity = |spec: &ServiceSpec| {
-            let rules = constraints::parse_stored_constraints(&spec.task.placement.constraints);
-            rules.iter().any(constraints::Constraint::is_service_constraint)
-        };
-        let refused = self.view().unassigned_tasks().filter(|task| {
-            task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != holder.id
-        });
-        refused.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
-            self.positions.get(service.name()).is_some_and(|it| self.entry(*it).stage() == stage)
-                && (reserves(&holder.spec) && reserves(&service.spec)
-                    || has_affinity(&holder.spec)
-                    || has_affinity(&service.spec))
-        })
     }
 }

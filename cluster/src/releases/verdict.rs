@@ -13,7 +13,7 @@ use crate::model::{
 };
 use crate::orchestrator::conditions::{CANNOT_START, Condition, check_dependency};
 use crate::orchestrator::slots::task_may_still_run;
-use crate::store::View;
+use crate::store::{AdmissionState, View};
 
 /// With this many failures, a service's slot is in a crash loop.
 const CRASH_LOOP_FAILURES: usize = 2;
@@ -44,7 +44,14 @@ pub(crate) fn check_service(view: &View, service: &Service, applied_version: u64
         cause,
     };
     let (service_id, progress) = (service.id.to_string(), judge.settled as u64);
-    let check = ServiceCheck { service_id, outcome: outcome.into(), detail: Some(detail), progress };
+    let check = ServiceCheck {
+        service_id,
+        outcome: outcome.into(),
+        detail: Some(detail),
+        progress,
+        is_spec_withheld: view.admission(service) == AdmissionState::Withheld,
+        is_run_skipped: view.is_job_run_skipped(service),
+    };
     Verdict { check, recheck_at_ns: judge.recheck_at_ns }
 }
 

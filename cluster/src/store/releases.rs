@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use itertools::Itertools;
 
-use super::View;
 use super::records::RecordBody;
-use crate::api::{Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState};
+use super::{RECORDS_SINCE, View, remove_record, schema_level};
+use crate::api::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
 use crate::model::Service;
 
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -14,6 +14,8 @@ pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 const RESTORABLE_MAX: usize = 5;
 /// The prefix of the empty records that mark standby services. No stack's key starts with a slash.
 pub(crate) const STANDBY_PREFIX: &str = "/standby/";
+/// The same for external volumes, by name.
+const EXTERNAL_VOLUME_PREFIX: &str = "/external-volume/";
 
 /// Keys sort by number.
 pub(crate) fn release_key(stack: &str, number: u64) -> String {
@@ -87,5 +89,29 @@ impl View {
     /// The IDs of the services that are taking over a route. They lose every conflict, so its old owner still serves it.
     pub(crate) fn standby_services(&self) -> BTreeSet<String> {
         self.records_under::<ReleaseData>(STANDBY_PREFIX).into_iter().map(|(id, _)| id.to_owned()).collect()
+    }
+
+    /// Records which volumes are external to a stack's service that is being removed. A volume keeps the label of the stack
+    /// that created it, so nothing else would show this to a later `stack rm --volumes`.
+    pub(crate) fn record_external_volumes(&self, service: &Service) -> Vec<StoreAction> {
+        let stack = service.spec.annotations.labels.get(STACK_LABEL);
+        if stack.is_none() || schema_level(self) < RECORDS_SINCE {
+            return Vec::new();
+        }
+        let mounts = service.spec.task.container.mounts.iter();
+        let named = mounts.filter(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
+        let actions = named.unique_by(|mount| &mount.source).filter_map(|mount| {
+            let key = format!("{EXTERNAL_VOLUME_PREFIX}{}", mount.source);
+            let is_external = mount.volume_labels.get(STACK_LABEL) != stack;
+            match self.record::<ReleaseData>(&key) {
+                None => is_external.then(|| self.put_record(&key, ReleaseData::default())),
+                Some(_) => (!is_external).then(|| remove_record::<ReleaseData>(&key)),
+            }
+        });
+        actions.collect()
+    }
+
+    pub(crate) fn external_volumes(&self) -> Vec<String> {
+        self.records_under::<ReleaseData>(EXTERNAL_VOLUME_PREFIX).into_iter().map(|(name, _)| name.to_owned()).collect()
     }
 }

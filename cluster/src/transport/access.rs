@@ -67,7 +67,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
         )
         | ("Routes", "ListRoutes")
-        | ("ReleaseControl", "GetRelease" | "ListReleases")
+        | ("ReleaseControl", "GetRelease" | "ListReleases" | "ListExternalVolumes")
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
             (Access::Manager, HandledBy::Leader, Failover::AnyManager)
         }

@@ -178,7 +178,7 @@ volumes: {{files: {{}}, shared: {{}}, data: {{}}, kept: {{external: true, name: 
     wait_until(Duration::from_secs(30), "the removal on the returned node", || {
         run(node, "stack rm --volumes --force s").success().map_err(|error| error.to_string())
     });
-    assert_eq!(volumes()[1], "");
+    assert_eq!(volumes(), ["s_kept\ns_shared\ns_unrelated", ""]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use skep_tests::program::Followed;
 use skep_tests::{Finished, Lab, Node, swarm};
 
 const CRASH: &str = "seq 30 | sed 's/.*/line-&-/'; exit 7";
@@ -62,6 +63,8 @@ fn a_route_that_every_task_refuses_fails_the_wait() {
         refused
             .fails_saying(1, &[&format!("service web: route b.localhost: connection refused on port {port}"), remedy]);
     }
+    let scaled = skep(node, "service scale --progress-timeout 2s web=1");
+    assert!(scaled.code == 0 && scaled.stderr.contains("WARNING: service web: route b.localhost"), "{scaled}");
     let listed = skep(node, "route ls -f error=true").ok();
     assert!(listed.contains("connection refused on port 81") && !listed.contains("a.localhost"), "{listed}");
     let file = "services: {web: {image: nginx, x-skep: {routes: ['c.localhost:8080']}, deploy: {update_config: {monitor: 1s}}}}";
@@ -90,7 +93,31 @@ fn a_release_that_cannot_converge_ends_the_wait_and_reports_each_service() {
     deploy(&lab, "--atomic --progress-timeout 1s s", &file(CRASH))
         .fails_saying(1, &["release 1 failed: service s_migrate", "non-zero exit (7)", "line-30-", "Removed: "]);
     let good = deploy(&lab, "--timeout 5m s", &file("true")).ok();
-    assert!(good.contains("s_app: converged") && good.ends_with("Release 2 succeeded."), "{good}");
+    assert!(good.contains("s_app: converged") && good.contains("Release 2 succeeded."), "{good}");
+    let id = skep(lab.node(1), "service inspect -f {{.ID}} s_app").ok();
+    assert!(good.ends_with(&format!("job complete\nverify: Service {id} converged")), "{good}");
     deploy(&lab, "--timeout 2s s", &file("sleep 1000"))
         .fails_saying(1, &["service s_migrate", "Not changed: s_app", "The last good release is 2"]);
+}
+
+#[test]
+fn waits_end_for_a_skipped_global_job_and_for_tasks_that_do_not_stop() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let file = |command: &str| {
+        format!(
+            "services:
+  job: {{image: busybox, command: {command}, deploy: {{mode: global-job}}}}
+  slow: {{image: busybox, command: sleep 1000, stop_grace_period: 8s, deploy: {{update_config: {{monitor: 500ms}}}}}}"
+        )
+    };
+    deploy(&lab, "--atomic s", &file("echo")).ok();
+    deploy(&lab, "-d s", &file("sleep 1000, init: true")).ok();
+    let waiting = ["service", "update", "--timeout", "1m", "--force", "s_job"];
+    let mut waiting = Followed::start(&mut node.command(&waiting)).unwrap();
+    waiting.until("job progress");
+    skep(node, "stack rollback --to 1 s").ok();
+    assert_eq!(waiting.finish().unwrap(), 0);
+    skep(node, "stack rm --timeout 100ms s").fails_saying(1, &["timed out: tasks are still stopping"]);
 }

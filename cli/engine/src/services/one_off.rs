@@ -84,7 +84,9 @@ impl Swarm {
         let service = Service::from(found.service.unwrap_or_default());
         let tasks = self.tasks_of_service_id(service.id.as_str()).await?;
         let volumes = client.list_volumes(ListVolumesRequest {}).await?.volumes;
-        let (spec, read_only_targets) = spec::Source { service, tasks, nodes, volumes }.derive_job(options)?;
+        let is_spec_withheld = self.try_check_service(&service.id).await?.is_some_and(|check| check.is_spec_withheld);
+        let (spec, read_only_targets) =
+            spec::Source { service, is_spec_withheld, tasks, nodes, volumes }.derive_job(options)?;
         let created = client.create_service(CreateServiceRequest { spec: Some(spec) }).await?;
         Ok(OneOffJob { id: created.service.unwrap_or_default().id, read_only_targets })
     }

@@ -122,6 +122,7 @@ impl Swarm {
     /// service is removed or the managers go away.
     pub async fn follow_service(&self, service: &str) -> Result<Progresses> {
         let follower = ProgressStream {
+            swarm: Some(self.clone()),
             service: service.to_owned(),
             watched: self.watch_service_changes(service).await?,
             newest: ServiceSnapshot::default(),
@@ -247,6 +248,8 @@ impl ServiceSnapshot {
 
 /// The state of a progress stream between events.
 struct ProgressStream {
+    /// `None` in tests, which have no leader.
+    swarm: Option<Swarm>,
     service: String,
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
     newest: ServiceSnapshot,
@@ -277,6 +280,16 @@ impl ProgressStream {
         }
     }
 
+    /// Only the leader knows whether a global job has no tasks yet, or gets none because a rollback has restored its spec.
+    async fn is_global_run_skipped(&mut self) -> Result<bool> {
+        let Some(service) = self.newest.service.as_ref().filter(|it| it.spec.mode == Mode::GlobalJob) else {
+            return Ok(false);
+        };
+        let Some(swarm) = &self.swarm else { return Ok(false) };
+        let has_tasks = !self.newest.tasks_of(service).job_tasks().is_empty();
+        Ok(!has_tasks && swarm.try_check_service(&service.id).await?.is_some_and(|check| check.is_run_skipped))
+    }
+
     async fn wait_and_evaluate_snapshot(&mut self) -> Result<()> {
         tokio::select! {
             // Cancel-safe: a message is either taken whole or still in the stream.
@@ -284,6 +297,11 @@ impl ProgressStream {
                 Some(message) => {
                     self.newest.apply_watch_message(message?);
                     self.is_told = true;
+                    if self.is_global_run_skipped().await? {
+                        self.events.push_back(Event::JobComplete);
+                        self.ended = true;
+                        return Ok(());
+                    }
                 }
                 None => return Err(Error::new(ErrorKind::Unavailable, format!(
                     "the manager ended the connection; use `skep service ps {}` to check progress", self.service
@@ -297,6 +315,10 @@ impl ProgressStream {
         }
         Ok(())
     }
+}
+
+fn next_run_event(service: &Service) -> Event {
+    Event::Scheduled(rfc3339(timestamp(service.job_status.map_or(0, |status| status.next_execution_ns))))
 }
 
 /// State carried between two observations of a service.
@@ -320,8 +342,7 @@ impl Convergence {
             return Err(Error::not_found("the service was removed"));
         };
         if service.spec.schedule.is_some() {
-            let next = service.job_status.map_or(0, |status| status.next_execution_ns);
-            events.push_back(Event::Scheduled(rfc3339(timestamp(next))));
+            events.push_back(next_run_event(service));
             return Ok(true);
         }
         if service.spec.mode.is_job() {

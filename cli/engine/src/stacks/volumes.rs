@@ -3,11 +3,14 @@
 //! A volume belongs to the stack whose label it has. So it is found after the stack is gone, and never by its name.
 
 use futures::stream::{self, StreamExt};
-use skep_cluster::api::{ListServicesRequest, ListVolumesRequest, ListVolumesResponse, VolumePhase};
+use skep_cluster::api::{
+    ListExternalVolumesRequest, ListServicesRequest, ListVolumesRequest, ListVolumesResponse, VolumePhase,
+};
 use skep_cluster::one_off;
 
 use super::state::belongs_to_stack;
 use super::{check_name, stack_filters};
+use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_spec;
 use crate::docker::service::ServiceSpec;
@@ -55,9 +58,13 @@ impl Swarm {
     /// Asks every node for the volumes of these stacks.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`].
+    /// [`ErrorKind::NotAManager`].
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
         let (usage, mut found) = (self.fetch_volume_usage().await?, StackVolumes::default());
+        let external = match self.client().list_external_volumes(ListExternalVolumesRequest {}).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported => None,
+            response => Some(response?.names),
+        };
         for stack in stacks {
             check_name(stack)?;
             for node in self.volume_usage_of_all_nodes(&stack_filters(stack)).await? {
@@ -73,7 +80,8 @@ impl Swarm {
                         node_id: node.node_id.clone(),
                         created_at: volume.created_at,
                     };
-                    match usage.reason_to_keep(&volume, stacks) {
+                    let reason = usage.reason_to_keep(&volume, stacks);
+                    match reason.or_else(|| usage.former_external_use(&volume, external.as_deref())) {
                         Some(reason) => found.kept.push((volume, reason)),
                         None => found.removable.push(volume),
                     }
@@ -139,6 +147,18 @@ impl VolumeUsage {
             }
         }
         external_user.filter(|_| !is_declared).map(|name| format!("service {name} mounts it as an external volume"))
+    }
+
+    /// Why a volume stays that no service mounts any more. `external` is `None` if the managers keep no such list.
+    fn former_external_use(&self, volume: &StackVolume, external: Option<&[String]>) -> Option<String> {
+        let reason = match external {
+            Some(names) if names.contains(&volume.name) => "it was last mounted as an external volume",
+            Some(_) => return None,
+            None => "the managers are too old to know whether it was external",
+        };
+        let containers = self.services.iter().flat_map(|spec| &spec.task_template.container_spec);
+        let is_mounted = containers.flat_map(|it| &it.mounts).flatten().any(|mount| mount.source == volume.name);
+        (!is_mounted).then(|| format!("{reason}: use `skep volume rm` on its node"))
     }
 
     fn running_operation(&self, volume: &StackVolume) -> Option<String> {

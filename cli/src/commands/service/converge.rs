@@ -29,6 +29,8 @@ pub(crate) struct WaitOptions {
     pub quiet: bool,
     /// An update that is rolled back is an error.
     pub strict: bool,
+    /// A route that refuses connections is only a warning, since the command deploys nothing.
+    pub tolerates_refusal: bool,
     pub timeout: Option<Duration>,
     /// The limit on time without progress.
     pub progress_timeout: Option<Duration>,
@@ -39,7 +41,18 @@ impl WaitOptions {
     pub(crate) fn new(quiet: bool, strict: bool, limits: &WaitLimits) -> Self {
         let default = strict.then_some(PROGRESS_TIMEOUT_DEFAULT);
         let progress_timeout = limits.progress_timeout.map_or(default, positive_duration);
-        Self { quiet, strict, timeout: limits.timeout.and_then(positive_duration), progress_timeout }
+        Self {
+            quiet,
+            strict,
+            tolerates_refusal: false,
+            timeout: limits.timeout.and_then(positive_duration),
+            progress_timeout,
+        }
+    }
+
+    /// For a command that is no deploy, such as `service scale`.
+    pub(crate) fn without_deploy(quiet: bool, limits: &WaitLimits) -> Self {
+        Self { tolerates_refusal: true, ..Self::new(quiet, false, limits) }
     }
 
     /// 0 means no limit.
@@ -147,6 +160,14 @@ async fn follow_service(swarm: &Swarm, id: &str, watchdog: &mut Watchdog<'_>, qu
         watchdog.confirm(show_cause).await?;
     }
     ending.into_iter().for_each(|event| view.borrow_mut().show_event(event));
+    Ok(())
+}
+
+/// Prints Docker's last line for each of these settled services, such as "verify: Service ID converged".
+pub(crate) async fn print_final_lines(swarm: &Swarm, ids: &[String]) -> Result<()> {
+    for event in swarm.final_events(ids).await? {
+        ConvergenceView::new(StatusLines::scrolling(false)).show_event(event);
+    }
     Ok(())
 }
 

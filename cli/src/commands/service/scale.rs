@@ -46,7 +46,7 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
                 }
             }
         }
-        let options = converge::WaitOptions::new(false, false, &args.limits);
+        let options = converge::WaitOptions::without_deploy(false, &args.limits);
         converge::wait_unless_detached(&swarm, &scaled, args.detach, options).await?;
         Ok(code)
     })

@@ -1,6 +1,7 @@
 //! `stack rm`.
 
 use anyhow::{Result, bail};
+use skep_common::duration::positive_duration;
 use skep_engine::stacks::{self, StackVolume, StackVolumes};
 use skep_engine::swarm::Swarm;
 
@@ -8,6 +9,7 @@ use super::deploy::print_progress;
 use crate::args::stack::Remove;
 use crate::commands::compose::project::print_warnings;
 use crate::commands::container::prune::prompt_confirmation;
+use crate::commands::service::converge::expiry;
 use crate::context::{self, Node};
 use crate::failure;
 use crate::format::output::{self, List};
@@ -27,12 +29,21 @@ pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
             }
             code |= print_failures(removed.failures);
             ending.extend(removed.services);
-            if !args.detach {
+            // A limit must not keep later stacks from being removed.
+            if !args.detach && args.timeout.is_none() {
                 swarm.wait_for_tasks_to_stop(&ending).await?;
             }
         }
+        if args.volumes || args.timeout.is_some() {
+            tokio::select! {
+                result = swarm.wait_for_tasks_to_stop(&ending) => result?,
+                () = expiry(args.timeout.and_then(positive_duration)) => {
+                    let volumes = if args.volumes { ", so no volume was removed" } else { "" };
+                    bail!("timed out: tasks are still stopping{volumes}: see `skep stack ps`")
+                }
+            }
+        }
         if args.volumes {
-            swarm.wait_for_tasks_to_stop(&ending).await?;
             code |= remove_volumes(&swarm, args, volumes).await?;
         }
         Ok(code)

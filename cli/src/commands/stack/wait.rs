@@ -9,7 +9,7 @@ use skep_engine::swarm::Swarm;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::service::converge::{
-    PROGRESS_TIMEOUT_DEFAULT, StatusLines, WaitOptions, describe_failure, expiry, log_excerpt,
+    PROGRESS_TIMEOUT_DEFAULT, StatusLines, WaitOptions, describe_failure, expiry, log_excerpt, print_final_lines,
 };
 use crate::format::{output, printable};
 
@@ -42,7 +42,9 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
             }
         }
     }
-    follower.report(options)
+    follower.report(options)?;
+    let settled = follower.settled_services();
+    if options.quiet || settled.is_empty() { Ok(()) } else { print_final_lines(swarm, &settled).await }
 }
 
 struct Follower<'a> {
@@ -125,6 +127,16 @@ impl Follower<'_> {
                 self.screen.set_line(&service.name, &text);
             }
         }
+    }
+
+    /// The IDs of the services whose progress was shown, and that have converged, possibly after their own rollback.
+    fn settled_services(&self) -> Vec<String> {
+        let is_settled = |service: &&ReleaseService| {
+            matches!(service.stage(), ReleaseStage::Done | ReleaseStage::Canary | ReleaseStage::Failed)
+                && service.action() != ReleaseAction::Remove
+                && self.screen.has_line(&service.name)
+        };
+        self.release.services.iter().filter(is_settled).map(|service| service.service_id.clone()).collect()
     }
 
     fn failure_text(&self) -> String {

@@ -77,3 +77,38 @@ fn a_pruned_service_goes_early_if_its_reservation_is_needed() {
     let mut site = Site::with(&[("old", large.clone())]);
     assert_eq!(site.deploy(&[("new", large)]), ReleaseState::Succeeded);
 }
+
+#[test]
+fn a_pruned_service_goes_in_the_first_commit_in_which_no_step_waits() {
+    let mut site = Site::with(&[("old", one("v1"))]);
+    site.start(&[("new", one("v1"))]).unwrap();
+    assert!(site.service("old").is_none());
+    site.start(&shop("m1", one("v2"))).unwrap();
+    site.finish_checking(|site| assert_eq!(site.service("new").is_some(), site.stage("app") == ReleaseStage::Waiting));
+}
+
+#[test]
+fn a_pruned_service_makes_way_for_a_crashing_successor_unless_the_release_is_atomic() {
+    for (atomic, expected) in [(false, ReleaseState::Succeeded), (true, ReleaseState::RolledBack)] {
+        let mut site = Site::with(&[("old", routed("v1", "a.test"))]);
+        site.options = ReleaseOptions { atomic, ..ReleaseOptions::default() };
+        site.start(&[("new", routed("bad", "a.test"))]).unwrap();
+        while site.service("old").is_some() && site.release().state() == ReleaseState::Running {
+            assert!(site.world.now_ns() - site.release().started_at_ns < 3600 * SECOND);
+            site.ticks(1);
+        }
+        site.world.set_fate("bad", Fate::Runs);
+        assert_eq!(site.finish(), expected);
+    }
+}
+
+#[test]
+fn a_job_does_not_wait_for_ever_beside_a_pruned_service() {
+    let mut site = Site::with(&[("old", one("v1"))]);
+    site.start(&shop("endless", one("v2"))).unwrap();
+    site.ticks(60);
+    assert!(site.service("old").is_some());
+    site.world.pass(600 * SECOND);
+    site.ticks(2);
+    assert!(site.service("old").is_none());
+}

@@ -2,6 +2,7 @@
 
 mod handover;
 mod history;
+mod needs;
 mod stages;
 
 use futures::FutureExt;

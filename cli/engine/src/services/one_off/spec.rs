@@ -16,6 +16,8 @@ use crate::error::{Error, Result};
 #[derive(Default)]
 pub(super) struct Source {
     pub(super) service: Service,
+    /// Whether its spec waits for a dependency.
+    pub(super) is_spec_withheld: bool,
     /// The service's tasks.
     pub(super) tasks: Vec<Task>,
     pub(super) nodes: Vec<Node>,
@@ -49,11 +51,8 @@ impl Source {
 
     /// The spec that a crashed task would be replaced with: not that of an update that waits, has failed or is a canary.
     fn admitted_task_spec(&self) -> &TaskSpec {
-        let is_held = self.service.update_status.as_ref().is_some_and(|status| match status.state {
-            UpdateState::Paused | UpdateState::Canary => true,
-            UpdateState::Updating => status.message.contains(": waits for service"),
-            _ => false,
-        });
+        let state = self.service.update_status.as_ref().map(|status| status.state);
+        let is_held = self.is_spec_withheld || matches!(state, Some(UpdateState::Paused | UpdateState::Canary));
         &self.service.previous_spec.as_ref().filter(|_| is_held).unwrap_or(&self.service.spec).task
     }
 
@@ -222,6 +221,13 @@ mod tests {
         let (r#type, name) = (MountType::Volume.into(), "{{.Service.Name}}-{{.Task.Slot}}".into());
         source.service.spec.task.container.mounts = vec![Mount { r#type, source: name, ..Mount::default() }];
         source
+    }
+
+    #[test]
+    fn a_withheld_spec_is_not_run_even_without_an_update_status() {
+        let mut source = Source { is_spec_withheld: true, ..source() };
+        source.service.previous_spec.get_or_insert_default().task.container.image = "old".into();
+        assert_eq!(source.admitted_task_spec().container.image, "old");
     }
 
     fn derive(source: &Source, volumes: VolumeAccess) -> Result<TaskSpec, String> {

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use skep_cluster::api::{CheckServicesRequest, GetReleaseRequest, Release, ServiceCheck};
+use skep_cluster::api::{CheckServicesRequest, GetReleaseRequest, ListServicesRequest, Release, ServiceCheck};
+use skep_cluster::model::{Service, UpdateState};
 use skep_common::duration::nanoseconds;
 use tokio::time::timeout;
 
+use super::{Event, next_run_event};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
@@ -30,6 +32,34 @@ impl Swarm {
             progress_timeout_ns: route_grace.map_or(0, nanoseconds),
         };
         Ok(request_across_elections(|| self.client().check_services(request.clone())).await?.checks)
+    }
+
+    /// The leader's verdict on one service; `None` if the managers are too old to give one.
+    pub(crate) async fn try_check_service(&self, id: &str) -> Result<Option<ServiceCheck>> {
+        match self.check_services(&[id.to_owned()], None).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(None),
+            checks => Ok(checks?.pop()),
+        }
+    }
+
+    /// The events with which [`Swarm::follow_service`] ends, for services that are known to have settled.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`] if there is no leader for a long time.
+    pub async fn final_events(&self, ids: &[String]) -> Result<Vec<Event>> {
+        let listed = request_across_elections(|| self.client().list_services(ListServicesRequest {})).await?;
+        let services: Vec<Service> = listed.services.into_iter().map(Service::from).collect();
+        let events = |service: &Service| {
+            let converged = Event::Converged(service.id.to_string());
+            match service.update_status.clone().map(|status| (status.state, status.message)) {
+                _ if service.spec.schedule.is_some() => vec![next_run_event(service)],
+                _ if service.spec.mode.is_job() => vec![Event::JobComplete],
+                Some((UpdateState::Canary, message)) => vec![Event::Canary(message)],
+                Some((UpdateState::RollbackCompleted, message)) => vec![converged, Event::RolledBack(message)],
+                _ => vec![converged],
+            }
+        };
+        Ok(ids.iter().filter_map(|id| services.iter().find(|it| it.id == id.as_str())).flat_map(events).collect())
     }
 
     /// The current state of a release; `None` if it was removed.

@@ -213,6 +213,7 @@ async fn the_stream_ends_when_the_service_has_converged() {
     brief.spec.get_or_insert_default().update = Some(update);
     let running = message(brief, vec![task(1, TaskState::Running, 7)]);
     let mut follower = ProgressStream {
+        swarm: None,
         service: "s".to_owned(),
         watched: stream::once(async { Ok(running) }).chain(stream::pending()).boxed(),
         newest: ServiceSnapshot::default(),
@@ -233,6 +234,7 @@ async fn the_stream_ends_when_the_service_has_converged() {
 #[tokio::test]
 async fn a_manager_that_goes_away_is_an_error() {
     let mut follower = ProgressStream {
+        swarm: None,
         service: "s".to_owned(),
         watched: stream::empty().boxed(),
         newest: ServiceSnapshot::default(),

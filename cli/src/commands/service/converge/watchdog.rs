@@ -72,6 +72,9 @@ impl<'a> Watchdog<'a> {
     /// Checks the service once; `None` if the managers cannot.
     async fn check(&mut self, route_grace: Option<Duration>, show: impl Fn(&str)) -> Result<Option<ServiceOutcome>> {
         let Some(check) = self.request_check(route_grace).await? else { return Ok(None) };
+        if self.options.tolerates_refusal && self.detail.kind() == ReleaseFailureKind::RouteRefused {
+            return Ok(Some(ServiceOutcome::Converged));
+        }
         let stalled_ns = self.timer.observe(&check, nanoseconds(self.started.elapsed()));
         let limit_ns = self.options.progress_timeout_ns();
         match check.outcome() {

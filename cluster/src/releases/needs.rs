@@ -1,0 +1,45 @@
+//! Protects the networks, secrets and configs of specs that are not a service's current one, but may yet run.
+
+use super::{baseline, history, live_service};
+use crate::api::{Release, ReleaseBaseline, ReleasePlan, ReleaseStage};
+use crate::error::Error;
+use crate::model::ServiceSpec;
+use crate::store::releases::is_active;
+use crate::store::{AdmissionState, View};
+
+/// Refuses the removal of `object`, such as "network back", if `uses` holds for such a spec.
+pub(crate) fn check_not_needed(view: &View, object: &str, uses: impl Fn(&ServiceSpec) -> bool) -> Result<(), Error> {
+    let live = view.services().values().filter(|service| !service.pending_delete);
+    let mut waiting = live.filter(|service| view.admission(service) == AdmissionState::Withheld);
+    if let Some(service) = waiting.find(|service| uses(&view.admitted_service(service).spec)) {
+        let name = service.name();
+        return Err(Error::in_use(format!(
+            "{object} is in use by service {name}, whose update waits for another service: wait for it, or use `service rm`"
+        )));
+    }
+    // `docker stack rm` removes the services first, and does not end the release.
+    let has_services = |release: &Release| {
+        release.services.iter().any(|it| !it.is_external && live_service(view, &it.service_id).is_some())
+    };
+    for release in view.latest_releases().filter(|it| is_active(it) && has_services(it)) {
+        if let Some(spec) = stored_specs(view, release)?.into_iter().find(&uses) {
+            let (Release { number, stack, .. }, name) = (release, spec.annotations.name);
+            return Err(Error::in_use(format!(
+                "{object} is in use by release {number} of stack {stack}, for service {name}: wait until the release has ended"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The specs of the waiting steps, and those that an atomic rollback would restore.
+fn stored_specs(view: &View, release: &Release) -> Result<Vec<ServiceSpec>, Error> {
+    let plan: ReleasePlan = history::read_message(view, &history::plan_key(&release.stack))?;
+    let waiting = release.services.iter().zip(plan.steps).filter(|(entry, _)| entry.stage() == ReleaseStage::Waiting);
+    let mut specs: Vec<_> = waiting.filter_map(|(_, step)| step.spec).map(ServiceSpec::from).collect();
+    if release.options.as_ref().is_some_and(|options| options.atomic) {
+        let saved: ReleaseBaseline = history::read_message(view, &history::baseline_key(&release.stack))?;
+        specs.extend(saved.services.iter().filter_map(|it| Some(baseline::saved_service(it, None)?.spec)));
+    }
+    Ok(specs)
+}
