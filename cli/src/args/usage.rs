@@ -336,6 +336,11 @@ fn describe_error(command: &Command, path: &str, error: &clap::Error) -> (String
                 .unwrap_or_else(|| format_possible_values(error));
             (format!("skep: invalid argument {value:?}: {reason}"), 1)
         }
+        ErrorKind::ArgumentConflict if !given.is_empty() && error.get(ContextKind::PriorArg).is_some() => {
+            let other = error_context_text(error, ContextKind::PriorArg);
+            let [first, second] = [given, other].map(|it| extract_flag_name(it.trim_matches(['[', ']', '<', '>'])));
+            (format!("skep: {first} cannot be combined with {second}"), 1)
+        }
         _ => (format!("skep: {}", argument_count_message(command, path)), 1),
     }
 }
