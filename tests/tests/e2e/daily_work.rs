@@ -136,6 +136,41 @@ fn a_one_off_task_uses_the_admitted_spec_and_outlasts_a_secret_update() {
 }
 
 #[test]
+fn a_build_reaches_every_spelling_of_its_name_and_no_other_stack() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let stack = "services:
+  web: {build: {context: ., network: none}, deploy: {replicas: 0}}
+  app: {image: nginx, build: {context: ., network: none}, deploy: {replicas: 0}}
+  worker: {image: 'docker.io/library/nginx:latest', deploy: {replicas: 0}}
+";
+    std::fs::write(node.home.join("stack.yaml"), stack).unwrap();
+    let deploy = |version: u8, arguments: &[&str]| {
+        let dockerfile = format!("FROM scratch\nCOPY stack.yaml /{version}\n");
+        std::fs::write(node.home.join("Dockerfile"), dockerfile).unwrap();
+        let mut command = node.command(&["stack", "deploy", "--detach=false", "-c", "stack.yaml"]);
+        skep_tests::api::finish(command.args(arguments).current_dir(&node.home).env("PATH", "/usr/bin"))
+    };
+    let image =
+        |name| node.skep(&["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", name]).ok();
+    deploy(1, &["--build", "--plan", "prod"]).fails_saying(1, &["--build cannot be combined with --plan"]);
+    deploy(1, &["--build", "prod"]).ok();
+    assert_eq!(image("prod_worker"), image("prod_app"));
+
+    let first = image("prod_web");
+    deploy(2, &["--build", "staging"]).ok();
+    for _ in 0..2 {
+        let kept = deploy(2, &["prod"]);
+        assert!(kept.stderr.contains("prod_web keeps its image"), "{kept}");
+        kept.ok();
+        assert_eq!(image("prod_web"), first);
+    }
+    deploy(2, &["--build", "prod"]).ok();
+    assert_ne!(image("prod_web"), first);
+}
+
+#[test]
 fn a_drain_waits_for_replacements_and_names_what_cannot_move() {
     let lab = Lab::new(2).unwrap();
     let (manager, worker) = (lab.node(1), lab.node(2));

@@ -14,6 +14,7 @@
 
 mod addresses;
 mod backups;
+mod built_images;
 mod deploy;
 mod desired;
 mod devices;
@@ -226,14 +227,10 @@ impl Swarm {
         // Fail before waiting for a registry.
         state.require_external_objects_exist(&wanted)?;
         self.check_renamed_volumes(project, &mut wanted, &state, how.prune).await?;
-        self.require_built_images_exist(project, images).await?;
-        let mut pinned = BTreeMap::new();
-        for (key, service) in &project.services {
-            let Some(BuiltImage(image)) = images.get(key) else { continue };
-            pinned.insert(spec::image_name(project, key, service), image.clone());
-            let unbuilt = spec::unbuilt_image_warning(project, key).to_string();
-            wanted.warnings.retain(|warning| *warning != unbuilt);
-        }
+        let mut built = built_images::earlier_builds(project, &state);
+        built.extend(images.clone());
+        self.require_built_images_exist(project, &built).await?;
+        let pinned = built_images::assign(project, &built, &mut wanted);
         let misplaced = routes::misplaced_label_warnings(project);
         if !misplaced.is_empty() && self.reads_traefik_labels().await? {
             wanted.warnings.extend(misplaced);

@@ -1,0 +1,61 @@
+//! Assigns the images of `stack deploy --build` to a stack's services. No I/O.
+
+use std::collections::BTreeMap;
+
+use skep_compose::Project;
+use skep_image::Reference;
+
+use super::desired::DesiredStack;
+use super::state::State;
+use super::{BuiltImage, spec};
+use crate::services::compare::PinnedImage;
+
+/// Marks a service whose image was made by `--build` and has no name in the file.
+const BUILT: &str = "skep.stack.built";
+
+/// The images that an earlier `--build` made for services without `image`, by service key.
+///
+/// All stacks from one directory share the default name, so its tag may by now refer to the build of another stack.
+pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<String, BuiltImage> {
+    let find = |key: &String| {
+        let name = format!("{}_{key}", project.name);
+        let spec = &state.services.get(&name)?.spec;
+        spec.labels.as_ref()?.get(BUILT)?;
+        let image = PinnedImage {
+            name: spec.task_template.container_spec.as_ref()?.image.clone()?,
+            platforms: spec.task_template.placement.as_ref().and_then(|it| it.platforms.clone()).unwrap_or_default(),
+            warning: Some(format!("{name} keeps its image, which came from --build: use --build to replace it")),
+        };
+        Some((key.clone(), BuiltImage(image)))
+    };
+    project.services.iter().filter(|(_, service)| service.image.is_none()).filter_map(|(key, _)| find(key)).collect()
+}
+
+/// Marks the built services, and returns their images under each spelling that the file uses, such as `app` and `app:latest`.
+pub(super) fn assign(
+    project: &Project,
+    images: &BTreeMap<String, BuiltImage>,
+    wanted: &mut DesiredStack,
+) -> BTreeMap<String, PinnedImage> {
+    let (mut pinned, mut by_reference) = (BTreeMap::new(), BTreeMap::new());
+    for (key, service) in &project.services {
+        let Some(BuiltImage(image)) = images.get(key) else { continue };
+        let name = spec::image_name(project, key, service);
+        by_reference.extend(name.parse::<Reference>().ok().map(|reference| (reference, image)));
+        pinned.insert(name, image.clone());
+        let unbuilt = spec::unbuilt_image_warning(project, key).to_string();
+        wanted.warnings.retain(|warning| *warning != unbuilt);
+        let service_name = Some(format!("{}_{key}", project.name));
+        if service.image.is_none()
+            && let Some(spec) = wanted.services.iter_mut().find(|spec| spec.name == service_name)
+        {
+            spec.labels.get_or_insert_default().insert(BUILT.to_owned(), "true".to_owned());
+        }
+    }
+    for name in project.services.values().filter_map(|service| service.image.as_ref()) {
+        if let Some(&image) = name.parse::<Reference>().ok().and_then(|reference| by_reference.get(&reference)) {
+            pinned.entry(name.clone()).or_insert_with(|| image.clone());
+        }
+    }
+    pinned
+}
