@@ -20,6 +20,8 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// After this many failures in a row, a slot counts as blocked.
 const FAILURES_MAX: u32 = 3;
+/// A replacement is watched for its service's monitor period, but no longer than this.
+const MONITOR_MAX: Duration = Duration::from_secs(30);
 
 /// The tasks that a drain has to move.
 #[derive(Debug, Default)]
@@ -27,6 +29,8 @@ pub struct DrainWatch {
     node_id: String,
     /// The slots that were on the node, by service ID. The swarm may delete their old tasks at any time.
     slots: BTreeMap<String, BTreeSet<u64>>,
+    /// When each replacement was first seen running, by task ID.
+    running_since: BTreeMap<String, Instant>,
 }
 
 #[derive(Default)]
@@ -159,6 +163,12 @@ impl DrainWatch {
         task.node_id.as_str() == self.node_id
     }
 
+    /// Whether a running replacement has lasted for the monitor period. A task that crashes at its start runs briefly too.
+    fn has_lasted(&mut self, service: &Service, task: &Task) -> bool {
+        let period = Duration::from_nanos(service.monitor_period_ns(false).unsigned_abs()).min(MONITOR_MAX);
+        self.running_since.entry(task.id.to_string()).or_insert_with(Instant::now).elapsed() >= period
+    }
+
     /// Adds the service's slots that were on the node and run nowhere else yet. `tasks` are the oldest first.
     fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining: &mut Remaining) {
         let Mode::Replicated(replicas) = service.spec.mode else { return };
@@ -168,7 +178,9 @@ impl DrainWatch {
         let mut tracked = self.slots.remove(service.id.as_str()).unwrap_or_default();
         for (slot, tasks) in slots.iter().filter(|(_, tasks)| is_filled(tasks)) {
             // After an earlier drain, only the history and the volumes show where the slot was.
-            let ran_here = tasks.iter().rfind(|task| task.status.running_at_ns != 0).is_some_and(|it| self.is_here(it));
+            let is_failing = |task: &Task| task.failures > 0 || task.state() == TaskState::Failed;
+            let mut started = tasks.iter().filter(|task| task.status.running_at_ns != 0);
+            let ran_here = started.rfind(|it| self.is_here(it) || !is_failing(it)).is_some_and(|it| self.is_here(it));
             let is_pinned = service.volume_nodes.get(slot).is_some_and(|node| node.as_str() == self.node_id);
             if ran_here || is_pinned || tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run()) {
                 tracked.insert(*slot);
@@ -180,7 +192,13 @@ impl DrainWatch {
         for slot in &tracked {
             let tasks = slots.get(slot).map_or(&[][..], Vec::as_slice);
             let reason = match tasks.iter().rfind(|task| task.is_desired_to_run()) {
-                Some(task) if task.state() == TaskState::Running && !self.is_here(task) => continue,
+                Some(task) if task.state() == TaskState::Running && !self.is_here(task) => {
+                    if self.has_lasted(service, task) {
+                        continue;
+                    }
+                    remaining.can_progress = true;
+                    "its replacement is being monitored"
+                }
                 Some(task) => describe_wait(task, tasks),
                 None if !has_vacancy || tasks.last().is_some_and(|task| task.state() == TaskState::Complete) => {
                     continue;
@@ -215,7 +233,7 @@ fn describe_wait<'a>(task: &'a Task, slot: &[&'a Task]) -> &'a str {
 
 #[cfg(test)]
 mod tests {
-    use TaskState::{Pending, Running, Shutdown, Starting};
+    use TaskState::{Failed, Pending, Running, Shutdown, Starting};
 
     use super::*;
 
@@ -228,6 +246,7 @@ mod tests {
             let mut task =
                 Task { slot: 1, node_id: node.into(), desired_state, service_annotations, ..Task::default() };
             (task.status.state, task.status.err) = (state, error.into());
+            task.status.running_at_ns = i64::from(state >= Running);
             task
         });
         let remaining =
@@ -236,8 +255,19 @@ mod tests {
     }
 
     #[test]
+    fn a_replacement_that_crashes_does_not_end_the_drain_or_its_repetition() {
+        let mut watch = DrainWatch { node_id: "a".into(), ..DrainWatch::default() };
+        let (old, failed) = (("a", Shutdown, Shutdown, ""), ("b", Failed, Shutdown, "exit 1"));
+        let (line, _) = assess(&mut watch, 1, &[old, failed, ("b", Starting, Running, "")]);
+        assert_eq!(line, "web.1: its replacement is starting");
+        let (line, _) = assess(&mut watch, 1, &[old, failed, ("b", Running, Running, "")]);
+        assert_eq!(line, "web.1: its replacement is being monitored");
+    }
+
+    #[test]
     fn a_slot_is_awaited_until_it_runs_elsewhere_even_without_task_history() {
         let mut watch = DrainWatch { node_id: "a".into(), ..DrainWatch::default() };
+        watch.running_since.insert(Task::default().id.to_string(), Instant::now() - MONITOR_MAX);
         for (replicas, tasks, line, can_progress) in [
             (1, &[("", Pending, Running, "unrelated")][..], "", false),
             (1, &[("a", Running, Running, "")], "web.1: waits for its turn", true),
