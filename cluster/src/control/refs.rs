@@ -115,9 +115,15 @@ pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn resolve_task(view: &View, reference: &str) -> Result<Arc<Task>, Error> {
-    let id = reference.rsplit_once('.').map_or(reference, |(_, id)| id);
-    resolve_object_reference("task", id, view.tasks(), std::iter::empty(), |_| true)
-        .map_err(|error| Error::new(error.kind(), error.message().replace(id, reference)))
+    let (slot_name, id) = reference.rsplit_once('.').map_or((None, reference), |(name, id)| (Some(name), id));
+    // In SERVICE.SLOT and SERVICE.NODE, the last part must not match the ID of another service's task.
+    let has_name = |task: &Task| {
+        let slot = if task.slot == 0 { task.node_id.to_string() } else { task.slot.to_string() };
+        task.id == *id || slot_name.is_none_or(|name| name == format!("{}.{slot}", task.service_annotations.name))
+    };
+    resolve_object_reference("task", id, view.tasks(), std::iter::empty(), has_name).map_err(|error| {
+        Error::new(error.kind(), error.message().replacen(&format!("task {id} "), &format!("task {reference} "), 1))
+    })
 }
 
 #[cfg(test)]
@@ -138,6 +144,20 @@ mod tests {
         view.apply_transaction(&StoreTransaction { actions: actions.collect(), time_ns: 1, ..Default::default() }, 1)
             .unwrap();
         view
+    }
+
+    #[test]
+    fn a_slot_of_an_unknown_service_is_not_the_prefix_of_a_task_id() {
+        let service_annotations = Annotations { name: "db".into(), ..Annotations::default() };
+        let actions = vec![create(Task { id: "2abc".into(), slot: 1, service_annotations, ..Task::default() })];
+        let mut view = View::default();
+        view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        for reference in ["2a", "db.1.2a", "db.1.2abc"] {
+            assert_eq!(resolve_task(&view, reference).unwrap().id.as_str(), "2abc");
+        }
+        for reference in ["typo.2", "db.2", "my.app.2", ".2"] {
+            assert_eq!(resolve_task(&view, reference).unwrap_err().message(), format!("task {reference} not found"));
+        }
     }
 
     #[test]
