@@ -8,8 +8,8 @@ use prost::Message;
 use super::history::{self, is_in_stack};
 use super::{Draft, Monitor, Validator, baseline, dependencies, handover, live_service, specs};
 use crate::api::{
-    Release, ReleaseAction, ReleaseBaseline, ReleaseBlob, ReleaseOptions, ReleasePlan, ReleaseService, ReleaseStage,
-    ReleaseState, ReleaseStep, StartReleaseRequest,
+    Release, ReleaseAction, ReleaseBaseline, ReleaseBlob, ReleaseFailure, ReleaseFailureKind, ReleaseOptions,
+    ReleasePlan, ReleaseService, ReleaseStage, ReleaseState, ReleaseStep, StartReleaseRequest,
 };
 use crate::error::Error;
 use crate::model::{Blob, BlobKind, Service, ServiceSpec};
@@ -156,10 +156,35 @@ impl Start<'_> {
         let mut release = self.new_release(self.before, Some(options), draft.now_ns());
         let live = self.before.services().values().filter(|service| !service.pending_delete);
         let services = live.filter(|service| is_in_stack(&service.spec.annotations, stack));
-        release.services = services.sorted_by_key(|it| it.name()).map(|it| new_entry(it, ReleaseStage::Done)).collect();
-        history::end_release(&mut release, ReleaseState::Succeeded, draft.now_ns());
+        let services = services.sorted_by_key(|it| it.name()).collect_vec();
+        release.failure = services.iter().find_map(|service| unproven_spec(self.before, service, draft.now_ns()));
+        let (state, stage) = match release.failure {
+            Some(_) => (ReleaseState::Failed, ReleaseStage::Applied),
+            None => (ReleaseState::Succeeded, ReleaseStage::Done),
+        };
+        release.services = services.into_iter().map(|service| new_entry(service, stage)).collect();
+        history::end_release(&mut release, state, draft.now_ns());
         if release.services.is_empty() { Ok(()) } else { store_with_document(draft, release, baseline_document) }
     }
+}
+
+/// Why the service's stored spec is not one that a rollback should return to.
+fn unproven_spec(view: &View, service: &Service, now_ns: i64) -> Option<ReleaseFailure> {
+    let is_held = super::is_held(view, service) && view.tasks_of_service(&service.id).next().is_some();
+    let cause = if !service.spec.mode.is_job() && (is_held || view.admission(service) == AdmissionState::Withheld) {
+        "it was waiting for a dependency"
+    } else if view.has_failed_update(service, now_ns) {
+        "its update had failed"
+    } else {
+        return None;
+    };
+    Some(ReleaseFailure {
+        kind: ReleaseFailureKind::Paused.into(),
+        service: service.name().to_owned(),
+        service_id: service.id.to_string(),
+        cause: cause.to_owned(),
+        ..ReleaseFailure::default()
+    })
 }
 
 fn new_entry(service: &Service, stage: ReleaseStage) -> ReleaseService {

@@ -90,3 +90,21 @@ fn a_restored_snapshot_does_not_resume_a_release() {
     site.ticks(20);
     assert_eq!((site.release().state(), site.running("app")), (ReleaseState::Failed, vec!["v1"]));
 }
+
+#[test]
+fn a_stack_that_was_left_half_deployed_is_not_a_good_first_release() {
+    for (migration, app) in [("bad", "v2"), ("m2", "bad")] {
+        let mut site = Site::new();
+        for (name, spec) in shop("m1", one("v1")) {
+            site.world.add_service(name, ServiceSpec { annotations: annotations(name), ..spec }).unwrap();
+        }
+        site.ticks(20);
+        site.world.update_service("migrate", image(migration)).unwrap();
+        site.world.update_service("app", image(app)).unwrap();
+        site.ticks(20);
+        let plan = StartReleaseRequest { baseline_document: b"old".into(), ..site.plan(&shop("m1", one("v3"))) };
+        let release = site.submit(Request::new(plan)).unwrap();
+        assert_eq!((release.number, release.previous_good), (2, 0), "{migration} {app}");
+        assert_eq!(site.finish(), ReleaseState::Succeeded);
+    }
+}

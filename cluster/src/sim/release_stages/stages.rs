@@ -76,6 +76,7 @@ fn a_timeout_survives_elections_and_wrong_clocks() {
     site.world.set_clock_back(9000 * SECOND);
     site.ticks(12);
     assert_eq!((site.failure(), site.stage("app")), (("migrate", ReleaseFailureKind::Timeout), ReleaseStage::Skipped));
+    assert!(site.release().failure.as_ref().unwrap().cause.starts_with("timed out: "));
 }
 
 #[test]
@@ -177,4 +178,18 @@ fn a_large_stack_starts_in_several_commits() {
     let plan = site.plan(&Vec::from_iter(names.iter().map(|name| (name.as_str(), spec.clone()))));
     site.submit(Request::new(StartReleaseRequest { document: Vec::new(), ..plan })).unwrap();
     assert_eq!((site.world.view.services().len(), site.world.transactions() - before), (12, 5));
+}
+
+#[test]
+fn a_converged_service_that_keeps_crashing_fails_the_running_release() {
+    let mut site = Site::with(&[("web", one("v1"))]);
+    site.options.atomic = true;
+    site.start(&[("web", one("v2")), ("import", job("endless"))]).unwrap();
+    site.ticks(40);
+    assert_eq!(site.stage("web"), ReleaseStage::Done);
+    site.world.set_fate("v2", Fate::Fails);
+    for task in site.world.up(&site.id("web")) {
+        site.world.machines[task.node_id.as_str()].with(&task.id, |it| (it.running, it.exit_code) = (false, 1));
+    }
+    assert_eq!((site.finish(), site.running("web")), (ReleaseState::RolledBack, vec!["v1"]));
 }
