@@ -8,7 +8,7 @@ use skep_compose::extensions::{Backup, KEY};
 
 use super::spec::{References, is_job};
 use crate::compose::shared::invalid_project_error;
-use crate::docker::service::{BackupRetention, VolumeBackup};
+use crate::docker::service::{BackupRetention, ServiceSpec, VolumeBackup};
 use crate::error::Result;
 
 /// The services that mount a volume, each with whether it writes to it. Jobs cannot have backups, and are left out.
@@ -71,6 +71,19 @@ fn choose_service<'a>(project: &Project, backup: &'a Backup, users: &Users<'a>) 
         return choose("several services write to this volume, and the hooks run in one");
     }
     active.into_iter().chain(inactive).next().map_or_else(|| choose("no service writes to this volume"), Ok)
+}
+
+/// One warning for each volume that stays in use, and whose backup policies all end with the `removed` services.
+pub(super) fn ended_backup_warnings(removed: &[&ServiceSpec], after: &[&ServiceSpec]) -> Vec<String> {
+    let backed_up = |services: &[&ServiceSpec]| -> BTreeSet<String> {
+        services.iter().flat_map(|spec| &spec.volume_backups).flatten().map(|policy| policy.volume.clone()).collect()
+    };
+    let containers = after.iter().flat_map(|spec| &spec.task_template.container_spec);
+    let mounted: BTreeSet<_> = containers.flat_map(|it| &it.mounts).flatten().map(|mount| &mount.source).collect();
+    let ended = (&backed_up(removed) - &backed_up(after)).into_iter().filter(|name| mounted.contains(name));
+    ended
+        .map(|name| format!("volume {name} loses its backup policy: to keep it, declare it in the stack file"))
+        .collect()
 }
 
 fn to_policy(volume: &str, backup: &Backup) -> VolumeBackup {

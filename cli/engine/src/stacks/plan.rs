@@ -11,7 +11,7 @@ use super::desired::DesiredStack;
 use super::document::Document;
 use super::rollback::Rollback;
 use super::state::{State, belongs_to_stack};
-use super::{Prepared, order, privileges};
+use super::{Prepared, backups, order, privileges, routes};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::compose::drift;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -295,9 +295,26 @@ pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Resu
         plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
         plan.steps.splice(..0, restored);
     }
+    plan.warnings.extend(lost_setting_warnings(&plan, state));
     let removed = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
     let document = Document::new(&prepared.wanted, state, &Vec::from_iter(removed));
     Ok(Plan { document: Some(document), rollback: prepared.rollback.clone(), ..plan })
+}
+
+/// The file does not show the loss of a protection or a backup policy that `service update` has added.
+fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
+    let (mut removed, mut after) = (Vec::new(), Vec::new());
+    let mut remaining = BTreeMap::from_iter(&state.services);
+    for step in &plan.steps {
+        match &step.asked {
+            StepRequest::Service(spec, None) => after.push(&**spec),
+            StepRequest::Removal(_) => removed.extend(remaining.remove(&step.name).map(|service| &service.spec)),
+            _ => {}
+        }
+    }
+    after.extend(remaining.into_values().map(|service| plan.changed.get(&service.id).unwrap_or(&service.spec)));
+    let before = Vec::from_iter(state.services.values().map(|service| &service.spec));
+    [routes::opened_route_warnings(&before, &after), backups::ended_backup_warnings(&removed, &after)].concat()
 }
 
 /// Computes the steps that deploy a stack.

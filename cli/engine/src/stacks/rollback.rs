@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use skep_cluster::api::{Release, ReleaseBlob, ReleaseState};
+use skep_cluster::api::{Release, ReleaseBlob, ReleaseStage, ReleaseState};
 use skep_image::PullOptions;
 
 use super::Prepared;
 use super::desired::DesiredStack;
-use super::plan::{Action, Change, Kind, Plan, Step, StepRequest, new_step};
+use super::plan::{Action, Change, Kind, Plan, Step, StepRequest, is_job, new_step};
 use super::renamed_volumes::changed_mount_warnings;
 use super::routes::route_secrets;
 use super::state::State;
@@ -118,6 +118,11 @@ pub(super) fn prepare_rollback(
     how: RollBackStack,
 ) -> Result<Prepared> {
     if release.state() != ReleaseState::Succeeded {
+        if let Some(job) = find_unfinished_job(release, &desired).filter(|_| !how.run_jobs) {
+            return Err(Error::conflict(format!(
+                "its job {job} is not known to have completed: add --run-jobs, or choose a release that succeeded"
+            )));
+        }
         desired.warnings.push(format!("release {} has not succeeded", release.number));
     }
     let versions = select_versions(release, &mut desired, state, how.with_secrets)?;
@@ -131,6 +136,13 @@ pub(super) fn prepare_rollback(
     desired.warnings.extend(changed_mount_warnings(state, &desired.services)?);
     let rollback = Rollback { to: release.number, run_jobs: how.run_jobs, versions, removable };
     Ok(Prepared { stack: release.stack.clone(), prune: true, wanted: desired, rollback: Some(rollback) })
+}
+
+/// A skipped job counts as completed, so skipping this one would start services whose migration never ran.
+fn find_unfinished_job<'a>(release: &Release, desired: &'a DesiredStack) -> Option<&'a String> {
+    let jobs = desired.services.iter().filter(|spec| is_job(spec) && spec.schedule.is_none());
+    jobs.flat_map(|spec| &spec.name)
+        .find(|name| release.services.iter().any(|it| it.name == **name && it.stage() != ReleaseStage::Done))
 }
 
 /// The versions to restore of the secrets and configs whose content is not in the document. Removes those from `desired`.

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
-use skep_cluster::api::{Release, ReleaseBlob, ReleaseService, ReleaseState};
+use skep_cluster::api::{Release, ReleaseBlob, ReleaseService, ReleaseStage, ReleaseState};
 
 use super::desired::{DesiredStack, build_desired_stack};
 use super::document::Document;
@@ -276,4 +276,38 @@ fn a_diff_distinguishes_scaling_from_replacing() {
     let expected =
         [(Action::Remove, "app_c"), (Action::Update, "app_a"), (Action::Replace, "app_b"), (Action::Create, "app_d")];
     assert_eq!(steps(&diff::diff(&model.release(1), &model.release(2)).unwrap()), expected);
+}
+
+#[test]
+fn a_rollback_does_not_skip_a_job_that_never_completed() {
+    let mut model = Model::default();
+    model.deploy(&stack("services: {migrate: {image: a, deploy: {mode: replicated-job}}}"), false);
+    model.history[0].set_state(ReleaseState::Failed);
+    model.history[0].services[0].set_stage(ReleaseStage::Failed);
+    assert!(model.plan_rollback(1, false).unwrap_err().to_string().contains("--run-jobs"));
+    let ((release, desired), how) = (model.release(1), RollBackStack { run_jobs: true, ..Default::default() });
+    prepare_rollback(&release, desired, &model.history, &model.state, how).unwrap();
+    model.history[0].services[0].set_stage(ReleaseStage::Done);
+    model.plan_rollback(1, false).unwrap();
+}
+
+#[test]
+fn a_rename_warns_of_the_protection_and_the_backup_that_it_drops() {
+    let file = |name: &str, routes: &str, volume: &str| {
+        stack(&format!(
+            "services: {{{name}: {{image: a, volumes: ['d:/d'], x-skep: {{routes: [{routes}]}}}}}}\nvolumes: {{d: {{{volume}}}}}"
+        ))
+    };
+    let (protected, backup) =
+        ("'a:80', 'a/admin:80,allow=10.0.0.0/8'", "x-skep: {backup: [{target: t, schedule: '0 3 * * *'}]}");
+    let mut model = Model::default();
+    model.deploy(&file("web", protected, backup), true);
+    // The model stores no driver, which would cause another warning.
+    model.state.networks.clear();
+    let mut warnings = |routes, volume| model.plan(&file("api", routes, volume), true).warnings.concat();
+    for routes in [protected, "'a/ad:80'", "'a:80,allow=10.0.0.0/8'"] {
+        assert_eq!(warnings(routes, backup), "", "{routes}");
+    }
+    assert!(warnings("'a:80'", backup).starts_with("a/admin becomes open"));
+    assert!(warnings(protected, "").starts_with("volume app_d loses its backup"));
 }

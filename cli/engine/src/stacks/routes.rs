@@ -47,6 +47,28 @@ pub(super) fn route_secrets(spec: &ServiceSpec) -> BTreeSet<String> {
     routes.flat_map(|route| route.secrets()).collect()
 }
 
+/// One warning for each protected route whose requests will reach an open one.
+pub(super) fn opened_route_warnings(before: &[&ServiceSpec], after: &[&ServiceSpec]) -> Vec<String> {
+    let (before, after) = (route_protection(before), route_protection(after));
+    let is_open = |name: &str| {
+        let successor = after.iter().filter(|(other, _)| name.starts_with(other)).max_by_key(|(other, _)| other.len());
+        successor.is_some_and(|(_, is_protected)| !is_protected)
+    };
+    let opened = before.iter().filter(|(name, is_protected)| *is_protected && is_open(name));
+    let names = opened.map(|(name, _)| name.trim_end_matches('/'));
+    names
+        .map(|name| format!("{name} becomes open to everyone: to keep its protection, declare it in the stack file"))
+        .collect()
+}
+
+/// The name of each route with a final slash, and whether the route is protected.
+fn route_protection(services: &[&ServiceSpec]) -> Vec<(String, bool)> {
+    const PROTECTING_OPTIONS: [&str; 3] = ["allow", "basic-auth", "forward-auth"];
+    let routes = services.iter().flat_map(|spec| &spec.routes).flatten().filter_map(|it| it.parse::<RouteSpec>().ok());
+    let is_protected = |route: &RouteSpec| route.options().iter().any(|it| PROTECTING_OPTIONS.contains(&it.0.as_str()));
+    routes.map(|route| (format!("{}/", route.name().trim_end_matches('/')), is_protected(&route))).collect()
+}
+
 /// One warning for each service with Traefik labels that only its containers get.
 pub(super) fn misplaced_label_warnings(project: &Project) -> Vec<String> {
     const IGNORED: &str = "the proxy does not read Traefik labels of containers: move them to deploy.labels";
