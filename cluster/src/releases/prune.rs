@@ -1,6 +1,7 @@
 //! Decides when a release removes the services that its file no longer has.
 //!
-//! Such a service may hold something that the swarm cannot see, such as a lock in a database. No release waits for that for ever.
+//! Such a service may hold something that the swarm cannot see, such as a lock in a database. That is only ever a guess, so it removes
+//! neither a service that hands over a route nor one of an atomic release.
 
 use skep_common::duration::SECOND_NS;
 
@@ -31,7 +32,7 @@ impl Pass<'_> {
                 self.set_stage(index, ReleaseStage::Skipped, "it stays, because the release has failed".to_owned());
             } else if !self.draft.is_full()
                 && (!must_wait
-                    || self.suspects_lock && !has_failed
+                    || self.suspects_lock && !has_failed && !goes_last
                     || self.may_block_placement(index, ReleaseStage::Applied))
             {
                 self.remove_service(index, ReleaseStage::Done);
@@ -64,8 +65,7 @@ impl Pass<'_> {
         } else {
             let limits = [self.options.progress_timeout_ns / 2, self.options.timeout_ns / 2];
             let limit_ns = limits.into_iter().filter(|it| *it > 0).fold(CRASH_LOOP_NS, i64::min);
-            !self.options.atomic
-                && tasks.any(|task| matches!(task.state(), TaskState::Failed | TaskState::Complete))
+            tasks.any(|task| matches!(task.state(), TaskState::Failed | TaskState::Complete))
                 && self.monitor.has_stalled_for(check, limit_ns)
         };
     }

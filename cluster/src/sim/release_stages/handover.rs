@@ -88,8 +88,8 @@ fn a_pruned_service_goes_in_the_first_commit_in_which_no_step_waits() {
 }
 
 #[test]
-fn a_pruned_service_makes_way_for_a_crashing_successor_unless_the_release_is_atomic() {
-    for (atomic, expected) in [(false, ReleaseState::Succeeded), (true, ReleaseState::RolledBack)] {
+fn a_pruned_service_keeps_its_route_if_its_successor_crashes() {
+    for (atomic, expected) in [(false, ReleaseState::Failed), (true, ReleaseState::RolledBack)] {
         let mut site = Site::with(&[("old", routed("v1", "a.test"))]);
         site.options = ReleaseOptions { atomic, ..ReleaseOptions::default() };
         site.start(&[("new", routed("bad", "a.test"))]).unwrap();
@@ -97,8 +97,7 @@ fn a_pruned_service_makes_way_for_a_crashing_successor_unless_the_release_is_ato
             assert!(site.world.now_ns() - site.release().started_at_ns < 3600 * SECOND);
             site.ticks(1);
         }
-        site.world.set_fate("bad", Fate::Runs);
-        assert_eq!(site.finish(), expected);
+        assert_eq!((site.finish(), site.running("old")), (expected, vec!["v1"]));
     }
 }
 
