@@ -9,6 +9,15 @@ use crate::{Environment, text};
 
 const INVALID_LINE: &str = "the line is not in NAME=VALUE format";
 
+/// The text without its byte order mark. A file with CR line endings is refused, because it would be read as one variable.
+fn content<'a>(file: &str, text: &'a str) -> Result<&'a str> {
+    if !text.contains('\n') && text.trim_end().contains('\r') {
+        let start = Place { file: Arc::from(file), line: 1 };
+        return Err(Error::at(&start, "the file has CR line endings: save it with LF or CRLF"));
+    }
+    Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
+}
+
 /// Adds the variables of a file to `found`, which holds those of earlier files. Values may refer to `environment`, or else to `found`.
 /// A name alone has the value that it has in `environment`.
 ///
@@ -23,7 +32,7 @@ pub(crate) fn parse_env_file(
 ) -> Result<()> {
     let mut known = found.clone();
     known.extend(environment.clone());
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = content(file, text)?;
     let (mut place, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
     let (mut rest, mut previous) = (text, text);
     while let Some(statement) = skip_to_next_statement(&mut rest) {
@@ -58,7 +67,7 @@ pub(crate) fn parse_env_file(
 /// A line is not a variable definition.
 pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
     let mut found = Environment::new();
-    for (index, line) in text.strip_prefix('\u{feff}').unwrap_or(text).lines().map(str::trim_start).enumerate() {
+    for (index, line) in content(file, text)?.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

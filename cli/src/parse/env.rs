@@ -44,6 +44,9 @@ pub(crate) fn read_env_file(path: &str) -> Result<Vec<String>, String> {
 
 fn parse_env_file_lines(path: &str, text: &str) -> Result<Vec<String>, String> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    if !text.contains('\n') && text.trim_end().contains('\r') {
+        return Err(format!("invalid env file ({path}): it has CR line endings: save it with LF or CRLF"));
+    }
     let mut variables = Vec::new();
     for line in text.lines().map(str::trim_start) {
         if line.is_empty() || line.starts_with('#') {
@@ -130,6 +133,7 @@ mod tests {
         assert_eq!(parse_env_file_lines("f", "# c\n\n  A=b c\nD\n").unwrap(), ["A=b c", "D"]);
         assert!(parse_env_file_lines("f", "A B=c").unwrap_err().contains("contains whitespaces"));
         assert!(parse_env_file_lines("f", "=c").unwrap_err().contains("no variable name"));
+        assert!(parse_env_file_lines("f", "A=b\rC=d\r").unwrap_err().contains("CR line endings"));
         assert_eq!(read_env_file("/nope").unwrap_err(), "open /nope: no such file or directory");
     }
 

@@ -19,6 +19,7 @@ fn env_files_in_other_encodings_are_read_or_refused_by_name() {
     let password =
         |bytes: &[u8]| with(&[("/p/compose.yaml", &file), ("/p/.env", &decode(bytes))]).map(|it| variable(&it, "PW"));
     assert_eq!(password(b"# f\xfcr\r\nPW=secret # \xfc\r\n").unwrap(), "secret");
+    assert!(format!("{:?}", password(b"PW=secret\rUSER=me\r")).contains("CR line endings"));
     let utf16: Vec<u8> = "\u{feff}PW=s\u{fc}\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert_eq!(password(&utf16).unwrap(), "s\u{fc}");
     for bad in [&b"\nPW=s\xfc"[..], b"\nP\0W\0=\0s\0"] {

@@ -102,6 +102,7 @@ impl Prepared {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the file is corrupt, or from a release with another plan format.
     pub fn read(text: &str) -> Result<(Self, String)> {
+        let text = text.trim_start_matches('\u{feff}');
         let head: FormatHeader = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
         if head.format != FORMAT {
             return Err(Error::bad_argument(format!(
@@ -152,7 +153,7 @@ mod tests {
             wanted: build_desired_stack(&project(FILE)).unwrap(),
         };
         let shown = planned(&prepared);
-        let (read, index) = Prepared::read(&prepared.to_plan_file(&shown).unwrap()).unwrap();
+        let (read, index) = Prepared::read(&format!("\u{feff}{}\r\n", prepared.to_plan_file(&shown).unwrap())).unwrap();
         assert_eq!((index.as_str(), planned(&read).index.as_str()), (shown.index.as_str(), shown.index.as_str()));
         assert_eq!((read.stack.as_str(), read.prune), ("app", true));
         assert_eq!(read.wanted.blobs, prepared.wanted.blobs);
