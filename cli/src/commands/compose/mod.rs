@@ -125,6 +125,10 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
     // Also remove services that were started through a profile.
     let flags = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
+    // Labels never replace the files of `--file`, and standard input can be read only once.
+    if args.volumes && flags.file.is_empty() {
+        project::check_files_for_volume_removal(&flags)?;
+    }
     let project = project::load_to_manage(node, &flags, &[])?;
     let is_removed = |service: &Service| match args.rmi.as_deref() {
         Some("local") => service.image.is_none(),

@@ -69,7 +69,7 @@ pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[Str
         }
         Ok(loaded) => accept(loaded),
         Err(error) => {
-            if !local.files.is_empty() || error.is::<skep_compose::Error>() {
+            if has_unusable_files(&local, &error) {
                 print_warnings(&[format!("{error}; using the labels of the containers of project {name} instead")]);
             } else if members.is_empty() {
                 print_warnings(&[format!("project {name} has no containers")]);
@@ -77,6 +77,24 @@ pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[Str
             Ok(project_from_containers(&name, &members)?)
         }
     }
+}
+
+/// Checks that labels do not replace existing files in `down --volumes`. Only the files say which volumes are external.
+///
+/// # Errors
+/// A file was found, and cannot be loaded.
+pub(super) fn check_files_for_volume_removal(flags: &ProjectFlags) -> Result<()> {
+    let mut local = LocalProject::default();
+    match apply_flags(&mut local, flags).and_then(|()| Ok(local.load_without_service_files()?)) {
+        Err(error) if has_unusable_files(&local, &error) => {
+            Err(error.context("cannot tell which volumes are external (correct the file, or omit --volumes)"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn has_unusable_files(local: &LocalProject, error: &anyhow::Error) -> bool {
+    !local.files.is_empty() || error.is::<skep_compose::Error>()
 }
 
 /// Whether the project's files neither define the container's service nor have created the container.

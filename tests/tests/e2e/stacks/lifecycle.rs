@@ -43,6 +43,7 @@ fn a_project_is_managed_without_its_files() {
     other.line("compose -p fileless kill app");
     other.file("compose.yaml", "services: {app: {image: '${MISSING:?}'}}");
     assert!(other.stderr("compose -p fileless restart", 0).contains("using the labels"));
+    assert!(other.stderr("compose -p fileless down -v", 1).contains("which volumes are external"));
     fs::remove_file(other.directory.join("compose.yaml")).unwrap();
     for command in commands {
         other.line(&format!("compose -p fileless {command}"));
