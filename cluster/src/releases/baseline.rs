@@ -2,17 +2,26 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message;
+use skep_routes::route_name;
+
 use super::specs::{self, container_fingerprint, replicas_fingerprint};
 use super::{history, live_service};
-use crate::api::{Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleaseBlob, ReleasePlan};
+use crate::api::{
+    MountType, Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleaseBlob, ReleasePlan,
+};
 use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
 use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
 use crate::store::{AdmissionState, View};
 
 /// Bounds what a long series of failed releases adds to a service's record.
-const FINGERPRINTS_MAX: usize = 16;
+const FINGERPRINTS_MAX: usize = 24;
 /// The fingerprint of a service that does not exist.
 const ABSENT: Vec<u8> = Vec::new();
+/// Starts a fingerprint that has one hash for each route, backup policy and enabled flag.
+const PROTECTIONS: &[u8] = b"protections:";
+const SINGLE: &[u8] = b"single";
+const VOLUME_AFFINITY: &[u8] = b"volume affinity";
 
 /// The baseline of a release that starts in `view`. It is inherited from a failed or unfinished predecessor, except for
 /// what was changed by hand since.
@@ -84,7 +93,9 @@ pub(super) fn with_volumes_of(source: &Service, service: Service) -> Service {
 }
 
 fn add_fingerprints(saved: &mut ReleaseBaselineService, spec: Option<&ServiceSpec>) {
-    let added = spec.map_or(vec![ABSENT], |spec| vec![container_fingerprint(spec), replicas_fingerprint(spec)]);
+    let added = spec.map_or(vec![ABSENT], |spec| {
+        vec![container_fingerprint(spec), replicas_fingerprint(spec), protections_fingerprint(spec)]
+    });
     saved.fingerprints.retain(|known| !added.contains(known));
     saved.fingerprints.splice(0..0, added);
     saved.fingerprints.truncate(FINGERPRINTS_MAX);
@@ -102,11 +113,71 @@ pub(super) fn was_changed_by_hand(saved: &ReleaseBaselineService, current: Optio
     !saved.fingerprints.contains(&found) && found != of(saved_service(saved, None).as_ref())
 }
 
-/// The service to return to. It keeps a number of replicas that was set by hand.
+/// The service to return to. It keeps a number of replicas and the protections that were set by hand.
 pub(super) fn saved_service(saved: &ReleaseBaselineService, current: Option<&Service>) -> Option<Service> {
     let mut service = Service::from(saved.service.clone()?);
     if let Some(current) = current.filter(|it| !saved.fingerprints.contains(&replicas_fingerprint(&it.spec))) {
         service.spec.mode = current.spec.mode;
     }
+    if let Some(current) = current {
+        keep_added_protections(saved, &current.spec, &mut service.spec);
+    }
     Some(service)
+}
+
+fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
+    let mut list = PROTECTIONS.to_vec();
+    list.extend(spec.routes.iter().flat_map(|route| specs::hash(route.as_bytes())));
+    list.extend(spec.backups.iter().flat_map(|policy| specs::hash(&policy.encode_to_vec())));
+    let flags = [spec.task.single.then_some(SINGLE), spec.volume_affinity.then_some(VOLUME_AFFINITY)];
+    list.extend(flags.into_iter().flatten().flat_map(specs::hash));
+    list
+}
+
+/// Copies the protections that no release has found or planned from `current` to `goal`.
+fn keep_added_protections(saved: &ReleaseBaselineService, current: &ServiceSpec, goal: &mut ServiceSpec) {
+    let is_added = |item: &[u8]| {
+        let hash = specs::hash(item);
+        let lists = saved.fingerprints.iter().filter_map(|it| it.strip_prefix(PROTECTIONS));
+        lists.flat_map(|list| list.chunks(hash.len())).all(|known| known != hash.as_slice())
+    };
+    for route in current.routes.iter().filter(|route| is_added(route.as_bytes())) {
+        goal.routes.retain(|old| route_name(old).ok() != route_name(route).ok());
+        goal.routes.push(route.clone());
+    }
+    for policy in current.backups.iter().filter(|policy| is_added(&policy.encode_to_vec())) {
+        if goal.task.container.mounts.iter().any(|mount| mount.source == policy.volume) {
+            goal.backups.retain(|old| old.volume != policy.volume || old.target != policy.target);
+            goal.backups.push(policy.clone());
+        }
+    }
+    goal.task.single |= current.task.single && is_added(SINGLE);
+    let has_volume = goal.task.container.mounts.iter().any(|mount| mount.r#type() == MountType::Volume);
+    if has_volume && current.volume_affinity && is_added(VOLUME_AFFINITY) {
+        (goal.volume_affinity, goal.no_volume_affinity) = (true, false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{BackupPolicy, Mount};
+
+    #[test]
+    fn a_volume_keeps_the_protections_that_no_release_gave_it() {
+        let mut old = Service::default();
+        let mount = Mount { r#type: MountType::Volume.into(), source: "data".into(), ..Mount::default() };
+        old.spec.task.container.mounts.push(mount);
+        let mut saved = ReleaseBaselineService::default();
+        add_fingerprints(&mut saved, Some(&old.spec));
+        let mut current = ServiceSpec { volume_affinity: true, ..old.spec.clone() };
+        current.task.single = true;
+        current.backups.push(BackupPolicy { volume: "data".into(), ..BackupPolicy::default() });
+        for expected in [&current, &old.spec] {
+            let mut goal = old.spec.clone();
+            keep_added_protections(&saved, &current, &mut goal);
+            assert_eq!(&goal, expected);
+            add_fingerprints(&mut saved, Some(&current));
+        }
+    }
 }

@@ -150,6 +150,10 @@ impl Pass<'_> {
 
     pub(super) fn remove_service(&mut self, index: usize, stage: ReleaseStage) {
         self.draft.remove_service(&self.release.services[index].service_id);
+        if stage == ReleaseStage::Reverted {
+            // Its creation is undone, even if a failed predecessor created it.
+            self.release.services[index].set_action(ReleaseAction::Create);
+        }
         self.set_stage(index, stage, String::new());
     }
 

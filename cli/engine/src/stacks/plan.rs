@@ -314,7 +314,29 @@ fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
     }
     after.extend(remaining.into_values().map(|service| plan.changed.get(&service.id).unwrap_or(&service.spec)));
     let before = Vec::from_iter(state.services.values().map(|service| &service.spec));
-    [routes::opened_route_warnings(&before, &after), backups::ended_backup_warnings(&removed, &after)].concat()
+    [
+        routes::opened_route_warnings(&before, &after),
+        backups::ended_backup_warnings(&removed, &after),
+        shared_volume_warnings(&after),
+    ]
+    .concat()
+}
+
+/// `single` holds within one service, so a rename without `--prune` gives its volume a second writer.
+fn shared_volume_warnings(services: &[&ServiceSpec]) -> Vec<String> {
+    let mut writers = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for spec in services.iter().filter(|spec| spec.task_template.single == Some(true)) {
+        let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).flatten();
+        for mount in mounts.filter(|it| it.kind == "volume" && it.read_only != Some(true)) {
+            writers.entry(&mount.source).or_default().extend(spec.name.as_deref());
+        }
+    }
+    writers.retain(|volume, names| names.len() > 1 && !volume.is_empty() && !volume.contains("{{"));
+    let describe = |(volume, names): (&str, BTreeSet<&str>)| {
+        let names = Vec::from_iter(names).join(" and ");
+        format!("{names} can write to volume {volume} at once, despite `single`: after a rename, use --prune")
+    };
+    writers.into_iter().map(describe).collect()
 }
 
 /// Computes the steps that deploy a stack.

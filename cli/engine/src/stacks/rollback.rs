@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use skep_cluster::api::{Release, ReleaseBlob, ReleaseStage, ReleaseState};
+use skep_cluster::api::{Release, ReleaseAction, ReleaseBlob, ReleaseStage, ReleaseState};
 use skep_image::PullOptions;
 
 use super::Prepared;
@@ -127,7 +127,9 @@ pub(super) fn prepare_rollback(
     }
     let versions = select_versions(release, &mut desired, state, how.with_secrets)?;
     let later = history.iter().filter(|other| other.number > release.number);
-    let entries = later.flat_map(|other| &other.services).filter(|entry| !entry.is_external);
+    let entries = later
+        .flat_map(|other| &other.services)
+        .filter(|entry| !entry.is_external && entry.action() != ReleaseAction::Remove);
     let removable: BTreeSet<String> = entries.map(|it| it.name.clone()).collect();
     let listed: BTreeSet<&String> = desired.services.iter().flat_map(|spec| &spec.name).collect();
     for name in state.services.keys().filter(|name| !listed.contains(name) && !removable.contains(*name)) {

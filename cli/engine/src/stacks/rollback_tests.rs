@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
-use skep_cluster::api::{Release, ReleaseBlob, ReleaseService, ReleaseStage, ReleaseState};
+use skep_cluster::api::{Release, ReleaseAction, ReleaseBlob, ReleaseService, ReleaseStage, ReleaseState};
 
 use super::desired::{DesiredStack, build_desired_stack};
 use super::document::Document;
@@ -251,6 +251,8 @@ fn a_rollback_removes_only_services_that_later_releases_added() {
         model.deploy(&stack(&format!("services: {{{name}: {{image: a}}}}")), false);
     }
     model.state.services.insert("manual".to_owned(), Service::default());
+    let (action, stage) = (ReleaseAction::Remove.into(), ReleaseStage::Skipped.into());
+    model.history[2].services.push(ReleaseService { name: "manual".into(), action, stage, ..Default::default() });
     let plan = model.plan_rollback(2, false).unwrap();
     assert_eq!(steps(&plan), [(Action::Remove, "app_added")]);
     assert_eq!(plan.warnings[0], "manual stays, because no release created it");
@@ -310,4 +312,19 @@ fn a_rename_warns_of_the_protection_and_the_backup_that_it_drops() {
     }
     assert!(warnings("'a:80'", backup).starts_with("a/admin becomes open"));
     assert!(warnings(protected, "").starts_with("volume app_d loses its backup"));
+}
+
+#[test]
+fn renaming_a_single_service_without_pruning_warns_of_two_writers() {
+    let file = |name: &str| {
+        stack(&format!(
+            "services: {{{name}: {{image: a, volumes: ['d:/d'], x-skep: {{single: true}}}}}}\nvolumes: {{d: }}"
+        ))
+    };
+    let mut model = Model::default();
+    model.deploy(&file("db"), false);
+    for prune in [false, true] {
+        let warnings = model.plan(&file("pg"), prune).warnings.concat();
+        assert_eq!(warnings.contains("app_db and app_pg can write to volume app_d"), !prune, "{warnings}");
+    }
 }

@@ -245,7 +245,8 @@ fn describe_aftermath(release: &Release) -> String {
     let stack = &release.stack;
     let ending = match (release.state(), release.previous_good) {
         (ReleaseState::RolledBack, 0) => "The services are as they were before this release.".to_owned(),
-        (ReleaseState::RolledBack, good) => format!("Release {good} runs."),
+        // Other commands may have changed the stack since that release, so it need not be what runs.
+        (ReleaseState::RolledBack, good) => format!("The release was undone. The last good release is {good}."),
         (ReleaseState::RollingBack, _) => format!("The rollback continues: see `skep stack history {stack}`."),
         (ReleaseState::Superseded, _) => {
             format!("A later release has superseded it: see `skep stack history {stack}`.")

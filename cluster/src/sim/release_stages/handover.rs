@@ -111,3 +111,21 @@ fn a_job_does_not_wait_for_ever_beside_a_pruned_service() {
     site.ticks(2);
     assert!(site.service("old").is_none());
 }
+
+#[test]
+fn an_atomic_rollback_keeps_only_the_routes_that_were_added_by_hand() {
+    const ADDED: [&str; 2] = ["a.test/admin:80,allow=10.0.0.0/8", "a.test:80,allow=10.0.0.0/8"];
+    let mut site = Site::with(&[("web", routed("v1", "a.test"))]);
+    let mut web = routed("v2", "b.test");
+    assert_eq!(site.deploy(&[("web", web.clone()), ("new", one("missing"))]), ReleaseState::Failed);
+    site.world.update_service(&site.id("web"), |spec| spec.routes.push(ADDED[0].into())).unwrap();
+    web.routes.push(ADDED[0].into());
+    site.options.atomic = true;
+    site.start(&[("web", web), ("new", one("bad"))]).unwrap();
+    site.world.update_service(&site.id("web"), |spec| spec.routes.push(ADDED[1].into())).unwrap();
+    let expected = site.service("web").unwrap().spec.routes[1..].to_vec();
+    assert_eq!((site.finish(), site.running("web")), (ReleaseState::RolledBack, vec!["v1"]));
+    assert_eq!(site.service("web").unwrap().spec.routes, expected);
+    let removed = site.release().services.iter().find(|entry| entry.name == "new").unwrap();
+    assert_eq!((removed.action(), removed.stage()), (crate::api::ReleaseAction::Create, ReleaseStage::Reverted));
+}
