@@ -8,7 +8,7 @@ use crate::api::{
     ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
 };
 use crate::error::Error;
-use crate::model::{Service, ServiceSpec, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus};
+use crate::model::{Mode, Service, ServiceSpec, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus};
 use crate::orchestrator::conditions::Condition;
 use crate::store::AdmissionState;
 
@@ -89,6 +89,9 @@ impl Pass<'_> {
             if service.spec_version != self.entry(index).spec_version && self.planned_spec(index).is_some_and(differs) {
                 return self.refuse(index, CHANGED_BY_HAND.to_owned());
             }
+            if stage != ReleaseStage::Done && self.is_cancelled_job(index, &service) {
+                return self.refuse(index, "the job was scaled to 0 before it completed".to_owned());
+            }
             if stage == ReleaseStage::Done && !self.has_broken_down(index, &service) {
                 return;
             }
@@ -113,6 +116,17 @@ impl Pass<'_> {
                 self.track_progress(index, check, self.progress_limit_ns());
             }
         }
+    }
+
+    /// Whether another command has scaled a job to 0, which would otherwise count as its completion.
+    fn is_cancelled_job(&self, index: usize, service: &Service) -> bool {
+        let is_empty = |mode| matches!(mode, Mode::ReplicatedJob(job) if job.total_completions == 0);
+        service.is_one_time_job()
+            && is_empty(service.spec.mode)
+            && match self.planned_spec(index) {
+                Some(planned) => !is_empty(planned.mode),
+                None => service.spec_version != self.entry(index).spec_version,
+            }
     }
 
     /// Whether a changed service has failed or keeps crashing since it converged. Without a limit, waiting for it might never end.

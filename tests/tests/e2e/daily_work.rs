@@ -160,14 +160,33 @@ fn a_build_reaches_every_spelling_of_its_name_and_no_other_stack() {
 
     let first = image("prod_web");
     deploy(2, &["--build", "staging"]).ok();
-    for _ in 0..2 {
+    for is_first in [true, false] {
         let kept = deploy(2, &["prod"]);
+        assert_eq!(kept.stderr.contains("prod_app gets another image"), is_first, "{kept}");
         assert!(kept.stderr.contains("prod_web keeps its image"), "{kept}");
         kept.ok();
         assert_eq!(image("prod_web"), first);
     }
     deploy(2, &["--build", "prod"]).ok();
     assert_ne!(image("prod_web"), first);
+}
+
+#[test]
+fn a_rollback_names_the_job_that_run_jobs_leaves_out() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let file = node.home.join("stack.yaml");
+    for version in 1..=2 {
+        let job = format!("image: busybox, command: 'echo version {version}', deploy: {{mode: replicated-job}}");
+        std::fs::write(&file, format!("services: {{job: {{{job}}}}}")).unwrap();
+        node.skep(&["stack", "deploy", "--atomic", "-c", file.to_str().unwrap(), "s"]).ok();
+    }
+    node.skep(&["stack", "rollback", "--to", "1", "s"]).ok();
+    let again = node.skep(&["stack", "rollback", "--to", "1", "--run-jobs", "s"]);
+    assert!(again.stderr.contains("`skep service update --force s_job`"), "{again}");
+    node.skep(&["service", "update", "--force", "s_job"]).ok();
+    assert_eq!(node.skep(&["service", "logs", "s_job"]).ok().matches("version 1").count(), 2);
 }
 
 #[test]

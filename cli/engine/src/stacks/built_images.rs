@@ -8,6 +8,7 @@ use skep_image::Reference;
 use super::desired::DesiredStack;
 use super::state::State;
 use super::{BuiltImage, spec};
+use crate::docker::service::ServiceSpec;
 use crate::services::compare::PinnedImage;
 
 /// Marks a service whose image was made by `--build` and has no name in the file.
@@ -58,4 +59,30 @@ pub(super) fn assign(
         }
     }
     pinned
+}
+
+/// Warns of each service with `build` that was not built now, and whose unchanged image name refers to another image.
+pub(super) fn warn_of_moved_tags(
+    project: &Project,
+    images: &BTreeMap<String, BuiltImage>,
+    state: &State,
+    wanted: &mut DesiredStack,
+) {
+    fn tag_and_digest(spec: &ServiceSpec) -> Option<(&str, &str)> {
+        spec.task_template.container_spec.as_ref()?.image.as_ref()?.split_once('@')
+    }
+    let warning = |key: &String| {
+        let name = format!("{}_{key}", project.name);
+        let (old_tag, old_digest) = tag_and_digest(&state.services.get(&name)?.spec)?;
+        let (tag, digest) = tag_and_digest(wanted.services.iter().find(|spec| spec.name.as_ref() == Some(&name))?)?;
+        (tag == old_tag && digest != old_digest).then(|| {
+            format!(
+                "{name} gets another image, because the tag {tag} has moved, possibly to another stack's build: use \
+                 --build to build it, or `--resolve-image changed` to keep a deployed image"
+            )
+        })
+    };
+    let unbuilt =
+        project.services.iter().filter(|(key, service)| service.build.is_some() && !images.contains_key(*key));
+    wanted.warnings.extend(unbuilt.filter_map(|(key, _)| warning(key)));
 }

@@ -236,6 +236,7 @@ impl Swarm {
             wanted.warnings.extend(misplaced);
         }
         self.pin_stack_images(&mut wanted, &state, how.resolve, pinned, registries).await?;
+        built_images::warn_of_moved_tags(project, &built, &state, &mut wanted);
         Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted, rollback: None })
     }
 

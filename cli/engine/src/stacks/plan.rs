@@ -246,6 +246,15 @@ impl Plan {
 
     /// Says which jobs run again, or which a rollback restores without running them.
     pub(super) fn add_job_warnings(&mut self) {
+        if self.rollback.as_ref().is_some_and(|rollback| rollback.run_jobs) {
+            for (name, request) in &self.dormant {
+                if matches!(request, StepRequest::Service(spec, _) if is_job(spec) && spec.schedule.is_none()) {
+                    self.warnings.push(format!(
+                        "{name} is unchanged, so --run-jobs does not run it: use `skep service update --force {name}`"
+                    ));
+                }
+            }
+        }
         if self.rollback.as_ref().is_none_or(|rollback| rollback.run_jobs) {
             return self.warnings.extend(self.changed.values().filter_map(job_rerun_warning));
         }

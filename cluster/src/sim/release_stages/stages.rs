@@ -5,7 +5,7 @@ use skep_common::ErrorKind;
 use super::*;
 use crate::api::{CreateNetworkRequest, NetworkSpec};
 use crate::control::REQUEST_METADATA;
-use crate::model::{UpdateConfig, UpdateFailureAction, UpdateOrder};
+use crate::model::{Mode, ReplicatedJob, UpdateConfig, UpdateFailureAction, UpdateOrder};
 
 #[test]
 fn a_release_starts_in_one_commit_or_not_at_all_and_only_once() {
@@ -49,6 +49,26 @@ fn a_failed_job_withholds_indirect_dependents_and_cron_services_only() {
     assert_eq!(site.service("report").unwrap().spec.task.container.image, "m1");
     assert_eq!(site.deploy(&with_new(file("m2", "v2"))), ReleaseState::Succeeded);
     assert_eq!(["web", "new"].map(|name| site.running(name).concat()), ["v2", "v2"]);
+}
+
+#[test]
+fn a_job_that_is_scaled_to_0_fails_the_release_unless_the_file_says_so() {
+    let empty = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 0 });
+    // A second deploy leaves the running job unchanged.
+    for deploys in 1..=2 {
+        let mut site = Site::with(&shop("m1", one("v1")));
+        let mut file = shop("endless", one("v2"));
+        for _ in 0..deploys {
+            site.start(&file).unwrap();
+            site.ticks(5);
+        }
+        site.world.update_service(&site.id("migrate"), |spec| spec.mode = empty).unwrap();
+        assert_eq!(site.finish(), ReleaseState::Failed);
+        assert_eq!(site.failure(), ("migrate", ReleaseFailureKind::Refused));
+        assert_eq!(site.running("app"), ["v1"]);
+        file.iter_mut().find(|(name, _)| *name == "migrate").unwrap().1.mode = empty;
+        assert_eq!(site.deploy(&file), ReleaseState::Succeeded);
+    }
 }
 
 #[test]
