@@ -182,7 +182,7 @@ fn a_rollback_names_the_job_that_run_jobs_leaves_out() {
         std::fs::write(&file, format!("services: {{job: {{{job}}}}}")).unwrap();
         node.skep(&["stack", "deploy", "--atomic", "-c", file.to_str().unwrap(), "s"]).ok();
     }
-    node.skep(&["stack", "rollback", "--to", "1", "s"]).ok();
+    assert!(!node.skep(&["stack", "rollback", "--to", "1", "s"]).ok().contains("job complete"));
     let again = node.skep(&["stack", "rollback", "--to", "1", "--run-jobs", "s"]);
     assert!(again.stderr.contains("`skep service update --force s_job`"), "{again}");
     node.skep(&["service", "update", "--force", "s_job"]).ok();

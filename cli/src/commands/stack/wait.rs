@@ -44,7 +44,9 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
     }
     follower.report(options)?;
     let settled = follower.settled_services();
-    if options.quiet || settled.is_empty() { Ok(()) } else { print_final_lines(swarm, &settled).await }
+    // A rollback skips jobs, so "job complete" would be wrong.
+    let is_rollback = release.options.as_ref().is_some_and(|options| options.rollback_to != 0);
+    if options.quiet || is_rollback || settled.is_empty() { Ok(()) } else { print_final_lines(swarm, &settled).await }
 }
 
 struct Follower<'a> {
