@@ -566,7 +566,7 @@ mod tests {
             let values = match name {
                 // No settings of their own, or for Windows.
                 "detach" | "quiet" | "no-resolve-image" | "with-registry-auth" | "env-file" => continue,
-                "credential-spec" | "isolation" => continue,
+                "timeout" | "progress-timeout" | "credential-spec" | "isolation" => continue,
                 "mode" => ["global", "replicated"].map(str::to_owned),
                 "max-concurrent" => two("# --mode=replicated-job"),
                 "schedule" => two("# --mode=cron"),
