@@ -125,6 +125,14 @@ async fn a_manager_with_a_damaged_file_is_one_again_once_it_was_demoted_and_prom
     let mut nodes = promoted_after_the_snapshot().await;
     let id = nodes[0].id().await;
     for file in ["swarm/raft/snapshot", "swarm/raft/log"] {
+        // Without its Raft state, the node finds the other managers only by the list that its session has delivered.
+        eventually("the stored list of managers", || async {
+            let state = std::fs::read_to_string(nodes[0].root().join("swarm/state.json")).unwrap();
+            let stored = nodes[1..].iter().filter(|node| state.contains(&node.addr)).count();
+            eprintln!("before damaging {file}, the node has stored {stored} other managers");
+            (stored == 2).then_some(())
+        })
+        .await;
         nodes[0].kill();
         let path = nodes[0].root().join(file);
         let mut damaged = std::fs::read(&path).unwrap();
@@ -136,7 +144,10 @@ async fn a_manager_with_a_damaged_file_is_one_again_once_it_was_demoted_and_prom
         })
         .await;
         assert!(told.contains("skep node demote"), "{told}");
-        eventually("another manager to answer in its place", || async { nodes[0].service("web").await.ok() }).await;
+        eventually("another manager to answer in its place", || async {
+            nodes[0].service("web").await.inspect_err(|error| eprintln!("{error}")).ok()
+        })
+        .await;
         for role in [NodeRole::Worker, NodeRole::Manager] {
             set_role(&nodes[1], &id, role).await.unwrap();
             eventually("it has the role", || async {
