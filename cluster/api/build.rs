@@ -7,9 +7,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "connectivity.proto",
         "node.proto",
         "volumes.proto",
+        "alerts.proto",
         "backups.proto",
         "releases.proto",
         "routes.proto",
+        "status.proto",
         "certificates.proto",
     ];
     println!("cargo:rerun-if-changed=../proto");

@@ -1,8 +1,11 @@
 //! gRPC client for the local agent's services over its Unix socket, with this crate's error type.
 
+mod alerts;
+mod channel;
 mod connectivity;
 mod releases;
 mod routes;
+mod status;
 mod upgrade;
 mod volumes;
 
@@ -18,9 +21,10 @@ use skep_common::ErrorKind;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tonic::{Response, Status};
 
+use self::channel::AgentChannel;
 use crate::api::control_client::ControlClient;
 use crate::api::images_client::ImagesClient;
 use crate::api::local_client::LocalClient;
@@ -102,7 +106,7 @@ impl From<ClientError> for Error {
 /// A connection to the agent. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Client {
-    channel: Channel,
+    channel: AgentChannel,
 }
 
 impl Client {
@@ -120,7 +124,7 @@ impl Client {
             }
             Err(source) => return Err(ClientError::Connect { path: socket.to_owned(), source }),
         };
-        let path = socket.to_owned();
+        let (path, pid) = (socket.to_owned(), first.as_ref().and_then(|stream| stream.peer_cred().ok()?.pid()));
         let connector = tower::service_fn(move |_: Uri| {
             let (first, path) = (first.take(), path.clone());
             async move {
@@ -132,21 +136,21 @@ impl Client {
         });
         let endpoint = Endpoint::from_static("http://agent");
         let channel = endpoint.connect_with_connector(connector).await.map_err(ClientError::Transport)?;
-        Ok(Self { channel })
+        Ok(Self { channel: AgentChannel::new(channel, pid) })
     }
 
     /// Client for operations on the local node.
-    fn local_node_client(&self) -> LocalClient<Channel> {
+    fn local_node_client(&self) -> LocalClient<AgentChannel> {
         LocalClient::new(self.channel.clone())
     }
 
     /// Client for the swarm's control API.
-    fn control_api_client(&self) -> ControlClient<Channel> {
+    fn control_api_client(&self) -> ControlClient<AgentChannel> {
         ControlClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Client for the service that tracks which nodes have which images.
-    fn images_client(&self) -> ImagesClient<Channel> {
+    fn images_client(&self) -> ImagesClient<AgentChannel> {
         ImagesClient::new(self.channel.clone())
     }
 

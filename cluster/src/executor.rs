@@ -7,6 +7,7 @@ mod acme;
 mod images;
 mod upgrade;
 mod volumes;
+mod webhook;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,10 +23,11 @@ pub use acme::*;
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 pub use upgrade::{Rollback, Upgrader};
 pub use volumes::{VolumeHost, VolumeSource};
+pub use webhook::{WebhookRequest, WebhookResponse, WebhookSender};
 
 use crate::model::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, NetworkId, NetworkKey, NetworkReport, NetworkTables,
-    NodeDescription, NodeId, PortConfig, Task, TaskId, TunnelEnd,
+    NodeDescription, NodeId, PortConfig, Task, TaskCause, TaskId, TunnelEnd,
 };
 
 /// Why an executor could not do what a task asked.
@@ -221,6 +223,12 @@ pub trait Executor: Send + Sync + 'static {
         std::future::pending().await
     }
 
+    /// Measures the host's disks, tunnels and routes; the agent fills in the rest. It is called every ten seconds, and
+    /// must return even if a disk hangs. After `None` it is not called again.
+    async fn measure_health(&self) -> Option<crate::api::NodeHealth> {
+        None
+    }
+
     /// The host's CPU demand, in quarters of its CPUs.
     fn busy_quarters(&self) -> u32 {
         0
@@ -260,9 +268,25 @@ pub trait Executor: Send + Sync + 'static {
         None
     }
 
+    /// The client with which a leader sends alerts; `None` if it cannot.
+    fn webhook_sender(&self) -> Option<Arc<dyn WebhookSender>> {
+        None
+    }
+
     /// Reports disk usage or prunes, for a manager. The request and the response are the engine's JSON.
     async fn maintain(&self, _request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
         Err(ExecutorError::Fatal("this node does not support remote maintenance".to_owned()))
+    }
+
+    /// Searches this node's logs, including those of removed tasks, in time order. With `options.follow`, follows the matching
+    /// lines of `tasks` instead. An empty batch shows progress, and an error does not end the stream. `None` if it cannot search.
+    fn search_logs(
+        &self,
+        _search: &crate::api::LogSearch,
+        _tasks: &[Arc<Task>],
+        _options: &LogOptions,
+    ) -> Option<BoxStream<'static, Result<Vec<crate::api::LogMessage>, ExecutorError>>> {
+        None
     }
 
     /// Resolves the name of a host outside the swarm.
@@ -296,6 +320,12 @@ pub trait Controller: Send + Sync {
     /// configs in the order of [`blob_references`](crate::model::blob_references); **they are never written to disk.**
     /// With a `lease`, it stops by itself as after [`Controller::lease`].
     async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
+
+    /// The cause of the error that [`Controller::prepare`] or [`Controller::start`] has just returned, if more is known than that
+    /// the container did not start.
+    fn take_failure_cause(&self) -> Option<TaskCause> {
+        None
+    }
 
     /// Runs the service's `post_start` hooks in the started container. **No hook runs twice**, even under another
     /// agent: a repeated call returns the earlier outcome.

@@ -11,6 +11,7 @@
 extern crate self as skep_cluster;
 
 mod agent;
+mod alerts;
 mod allocator;
 pub mod api;
 pub mod backup;
@@ -30,12 +31,15 @@ mod images;
 #[cfg(test)]
 mod import_tests;
 mod leader;
+pub mod liveness;
 mod logs;
 pub mod metrics;
 pub mod model;
 pub mod node;
+mod node_reports;
 pub mod one_off;
 mod orchestrator;
+pub mod problems;
 mod raft;
 mod reconciler;
 mod releases;

@@ -23,6 +23,7 @@ pub mod namespace;
 pub mod pebble;
 pub mod program;
 pub mod pty;
+pub mod receiver;
 pub mod registry;
 pub mod releases;
 pub mod rogue;

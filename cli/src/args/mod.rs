@@ -6,6 +6,7 @@
 // Doc comments here are the `--help` text, so their brackets are not links or HTML.
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, rustdoc::bare_urls)]
 
+pub(crate) mod alert;
 pub(crate) mod backup;
 pub(crate) mod blob;
 pub(crate) mod block;
@@ -15,6 +16,7 @@ pub(crate) mod config;
 pub(crate) mod container;
 pub(crate) mod deprecated;
 pub(crate) mod image;
+pub(crate) mod log_archive;
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -24,6 +26,7 @@ pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod service_run;
 pub(crate) mod stack;
+pub(crate) mod status;
 pub(crate) mod swarm;
 pub(crate) mod system;
 mod unsupported;
@@ -183,6 +186,9 @@ pub(crate) enum Command {
     /// Manage HTTP routes
     #[command(subcommand, override_usage = "COMMAND")]
     Route(route::Command),
+    /// Manage alerts about the swarm's problems
+    #[command(subcommand, override_usage = "COMMAND")]
+    Alert(alert::Command),
     /// Manage Swarm stacks
     #[command(subcommand, override_usage = "COMMAND")]
     Stack(stack::Command),
@@ -255,6 +261,8 @@ pub(crate) enum Command {
     Api(system::Api),
     /// Serve one `skep -H` client on standard input and output
     Remote(Remote),
+    /// List the swarm's problems, and exit with 1 if there is one
+    Status(status::Status),
     /// Serve a web dashboard for the swarm
     Dashboard(system::Dashboard),
     /// Open a terminal UI for the swarm or this host's containers

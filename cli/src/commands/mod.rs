@@ -3,6 +3,7 @@
 //! A command returns its exit code, or an error which `main` prints.
 
 mod agent;
+mod alert;
 mod all_nodes;
 mod api;
 mod backup;
@@ -14,12 +15,14 @@ pub(crate) mod container;
 mod dashboard;
 mod df;
 mod dial_stdio;
+mod dump;
 mod events;
 mod halt;
 mod image;
 mod info;
 mod inspect;
 mod install;
+mod log_archive;
 pub(crate) mod man;
 mod migrate;
 mod network;
@@ -29,6 +32,7 @@ mod prune;
 mod route;
 pub(crate) mod service;
 mod stack;
+mod status;
 mod swarm;
 mod top;
 mod ui;
@@ -42,7 +46,7 @@ use crate::args::container::Command as OfContainer;
 use crate::args::image::Command as OfImage;
 use crate::args::{Cli, Command, system, usage};
 use crate::context::Node;
-use crate::{defaults, docker_host, failure, logging, remote, rootless, traces};
+use crate::{defaults, docker_host, failure, logging, remote, rootless};
 
 /// Sets up logging and the node, and runs the parsed command.
 pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
@@ -72,12 +76,12 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     let node = Node::new(&cli.global, level.clone())?;
     rootless::check_run_root(&command, node.engine().roots())?;
     let _presence = rootless::enter_rootless_namespaces(&command, node.engine().roots())?;
+    skep_common::waiting::set_time_scale(agent::time_scale_from_env().unwrap_or(1.0));
+    if !is_server && !matches!(command, Command::Dashboard(_) | Command::Ui(_)) {
+        skep_common::waiting::set_printer(|subject| eprintln!("Waiting for {subject}..."));
+    }
     if let Command::Agent(agent) = &command {
-        let log = logging::init_non_blocking_logging(
-            &level,
-            agent.log_file.as_deref(),
-            traces::exporter_from_environment()?,
-        )?;
+        let log = logging::init_agent_logging(&level, agent.log_file.as_deref())?;
         return agent::run_agent(&node, agent, log);
     }
     logging::init_stderr_logging(&level)?;
@@ -110,6 +114,7 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
         Command::Config(command) => blob::run_config_command(node, command),
         Command::Secret(command) => blob::run_secret_command(node, command),
         Command::Service(command) => service::dispatch(node, command),
+        Command::Alert(command) => alert::dispatch(node, command),
         Command::Route(command) => route::dispatch(node, command),
         Command::Stack(command) => stack::dispatch(node, command),
         Command::Compose(args) => compose::dispatch(node, *args),
@@ -122,6 +127,7 @@ fn run_command(node: &Node, command: Command) -> Result<i32> {
         Command::Agent(args) => agent::run_agent(node, &args, ()),
         Command::Api(args) => api::run_api_server(node, &args),
         Command::Remote(_) => remote::serve(node),
+        Command::Status(args) => status::print_status(node, args),
         Command::Ui(args) => ui::run_terminal_ui(node, &args),
         Command::Dashboard(args) => dashboard::serve_dashboard(node, &args),
         Command::Migrate(command) => migrate::dispatch(node, command),
@@ -174,10 +180,12 @@ fn dispatch_system(node: &Node, command: system::Command) -> Result<i32> {
         system::Command::Check(args) => network::doctor::check_host(node, &args),
         system::Command::Df(args) => df::print_disk_usage(node, &args),
         system::Command::DialStdio => dial_stdio::relay_stdio_to_api(node),
+        system::Command::Dump(args) => dump::dump_agent(node, &args),
         system::Command::Events(args) => events::stream_events(node, &args),
         system::Command::Halt(args) => halt::halt_host(node, &args),
         system::Command::Info(args) => info::print_system_info(node, &args),
         system::Command::Install(args) => install::install_on_host(node, &args),
+        system::Command::LogArchive(command) => log_archive::dispatch(node, &command),
         system::Command::Prune(args) => prune::prune_system(node, &args),
         system::Command::Uninstall(args) => install::uninstall_from_host(node, &args),
     }

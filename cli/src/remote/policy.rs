@@ -6,6 +6,7 @@ use clap::parser::ValueSource;
 
 /// These, and their subcommands.
 const ALLOWED: &[&str] = &[
+    "alert",
     "backup",
     "config",
     "events",
@@ -19,6 +20,7 @@ const ALLOWED: &[&str] = &[
     "secret",
     "service",
     "stack",
+    "status",
     "swarm update",
     "system events",
     "system info",

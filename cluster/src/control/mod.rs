@@ -1,6 +1,8 @@
 //! The control API, which serves users' requests to the swarm. It runs on the leader; reads are linearizable: every
 //! call sees all that was committed before it.
 
+mod alert_driver;
+mod alerts;
 mod attachments;
 mod backup_operations;
 mod backups;
@@ -23,11 +25,11 @@ mod release_start;
 mod releases;
 mod route_checks;
 mod routes;
-mod runs;
 mod secrets;
 mod services;
 mod snapshot;
 mod spec;
+mod status;
 mod swarm;
 mod tokens;
 mod tunnels;
@@ -66,6 +68,7 @@ use crate::api::{
 use crate::ca::ExternalCaClient;
 use crate::env::AgentEnv;
 use crate::error::Error;
+use crate::executor::WebhookSender;
 use crate::logs::{LogBroker, Parts};
 use crate::raft::RaftNode;
 use crate::routes::RouteResolver;
@@ -79,7 +82,7 @@ pub(crate) use self::idempotency::REQUEST_METADATA;
 #[cfg(test)]
 pub(crate) use release_driver::ReleaseDriver;
 #[cfg(test)]
-pub(crate) use runs::list_job_runs;
+pub(crate) use crate::store::runs::list_job_runs;
 pub(crate) use services::count_service_tasks;
 
 type Stream<T> = BoxStream<'static, Result<T, Error>>;
@@ -94,6 +97,8 @@ pub(crate) struct ControlService {
     outside: Option<ExternalCaClient>,
     /// Absent under test.
     volume_steps: Option<Arc<dyn StepTransport>>,
+    /// Absent if the executor cannot send alerts.
+    webhooks: Option<Arc<dyn WebhookSender>>,
     logs: LogBroker,
     looks: UsageHub,
     timing: Timing,
@@ -126,6 +131,7 @@ impl ControlService {
             raft,
             outside: None,
             volume_steps: None,
+            webhooks: None,
             logs,
             looks: UsageHub::default(),
             timing,

@@ -81,6 +81,7 @@ impl ControlService {
             check_not_used_by_services(view, &blob)?;
             self.check_not_used_by_routes(view, &blob)?;
             super::backups::check_not_used_by_targets(view, &blob)?;
+            crate::alerts::url::check_not_used_by_targets(view, &blob)?;
             Ok((vec![remove(ObjectKind::Blob, blob.id.clone())], ()))
         })
         .await?;

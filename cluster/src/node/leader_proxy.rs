@@ -342,10 +342,15 @@ impl Inner {
         found.ok().flatten().ok_or_else(|| self.no_leader_error(None).mark_safe_to_resend().into())
     }
 
-    /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port or one
-    /// bad disk.
+    /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port, a
+    /// refused certificate or one bad disk.
     fn no_leader_error(&self, tried: Option<&str>) -> Error {
-        let words = self.raft.unavailable_reason().or_else(|| self.raft.blocked_port_message(tried));
+        let words = self
+            .raft
+            .unavailable_reason()
+            .or_else(|| self.raft.blocked_port_message(tried))
+            .or_else(|| self.raft.refusal_message())
+            .or_else(|| Some(format!("{NO_LEADER} {}", self.raft.moved_address_message()?)));
         words.map_or_else(missing_leader_error, |words| Error::new(ErrorKind::NoQuorum, words))
     }
 
@@ -432,8 +437,10 @@ impl ForwardFailure {
             || call.path.starts_with("/skep.v1.VolumeControl/")
             || call.path.starts_with("/skep.v1.BackupControl/")
             || call.path.starts_with("/skep.v1.ReleaseControl/")
+            || call.path.starts_with("/skep.v1.AlertControl/")
             || call.path.starts_with("/skep.v1.Routes/")
             || call.path.starts_with("/skep.v1.RouteKeys/")
+            || call.path.starts_with("/skep.v1.StatusControl/")
     }
 
     fn into_status(self, why: Error) -> Status {
@@ -452,10 +459,19 @@ fn is_streaming_method(path: &str) -> bool {
 /// Whether a mutating request has fields from a later release, which would be dropped silently. Read-only requests and
 /// requests that nodes make themselves are not checked.
 fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
-    let services =
-        ["/skep.v1.Control/", "/skep.v1.VolumeControl/", "/skep.v1.BackupControl/", "/skep.v1.ReleaseControl/"];
+    let services = [
+        "/skep.v1.Control/",
+        "/skep.v1.VolumeControl/",
+        "/skep.v1.BackupControl/",
+        "/skep.v1.ReleaseControl/",
+        "/skep.v1.AlertControl/",
+    ];
     match services.iter().find_map(|service| path.strip_prefix(service)).unwrap_or_default() {
         "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(framed),
+        "CreateAlertSilence" => has_unknown_fields::<api::CreateAlertSilenceRequest>(framed),
+        "CreateAlertTarget" => has_unknown_fields::<api::CreateAlertTargetRequest>(framed),
+        "UpdateAlertKind" => has_unknown_fields::<api::UpdateAlertKindRequest>(framed),
+        "UpdateAlertSettings" => has_unknown_fields::<api::AlertSettings>(framed),
         "RemoveSnapshots" => has_unknown_fields::<api::RemoveSnapshotsRequest>(framed),
         "ResumeBackups" => has_unknown_fields::<api::ResumeBackupsRequest>(framed),
         "StartCheck" => has_unknown_fields::<api::StartCheckRequest>(framed),

@@ -326,8 +326,10 @@ impl SocketRouter {
             "/skep.v1.VolumeControl/",
             "/skep.v1.BackupControl/",
             "/skep.v1.ReleaseControl/",
+            "/skep.v1.AlertControl/",
             "/skep.v1.Routes/",
             "/skep.v1.RouteKeys/",
+            "/skep.v1.StatusControl/",
             "/skep.v1.Images/",
         ]
         .iter()

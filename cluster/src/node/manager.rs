@@ -18,6 +18,7 @@ use super::node_link::{GrpcStepTransport, NodeDialer};
 use super::roles;
 use super::state::{NodeFiles, State};
 use super::task_group::TaskGroup;
+use crate::api::alert_control_server::AlertControlServer;
 use crate::api::backup_control_server::BackupControlServer;
 use crate::api::ca_server::CaServer;
 use crate::api::control_server::ControlServer;
@@ -40,6 +41,7 @@ use crate::env::AgentEnv;
 use crate::images::Broker;
 use crate::logs::LogBroker;
 use crate::model::{ManagerStatus, NodeId};
+use crate::problems::Monitor;
 use crate::raft::{
     FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
 };
@@ -88,6 +90,7 @@ pub(super) struct Manager {
     stop: CancellationToken,
     tasks: TaskGroup,
     term_failure: watch::Receiver<Option<TermFailure>>,
+    problems: watch::Receiver<Option<Monitor>>,
     parts: ManagerDeps,
     membership: watch::Sender<Membership>,
     unannounced: watch::Receiver<String>,
@@ -150,6 +153,7 @@ impl Manager {
         let known = initialized || !raft.started_with_empty_log();
         let (refusal, unannounced) = watch::channel(String::new());
         let (failures, term_failure) = watch::channel(None);
+        let (monitors, problems) = watch::channel(None);
         tasks.spawn_finite(
             "raft membership task",
             join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()),
@@ -160,9 +164,9 @@ impl Manager {
         );
         tasks.spawn(
             "leadership loop",
-            run_leadership_loop(raft.clone(), parts.clone(), first, leading_sender, failures, stop.clone()),
+            run_leadership_loop(raft.clone(), parts.clone(), first, leading_sender, failures, monitors, stop.clone()),
         );
-        Ok(Arc::new(Self { raft, gate, stop, tasks, term_failure, parts, membership, unannounced }))
+        Ok(Arc::new(Self { raft, gate, stop, tasks, term_failure, problems, parts, membership, unannounced }))
     }
 
     /// Serves the port.
@@ -184,6 +188,11 @@ impl Manager {
     /// The raft member, which is also the store.
     pub(super) fn raft(&self) -> &Arc<RaftNode> {
         &self.raft
+    }
+
+    /// The monitor of the swarm's problems, while this manager leads.
+    pub(super) fn problems(&self) -> Option<Monitor> {
+        self.problems.borrow().clone()
     }
 
     /// The service that receives its gRPC requests.
@@ -369,6 +378,7 @@ async fn run_leadership_loop(
     mut first: Option<StoreTransaction>,
     routes: watch::Sender<Option<Routes>>,
     failures: watch::Sender<Option<TermFailure>>,
+    monitors: watch::Sender<Option<Monitor>>,
     stop: CancellationToken,
 ) {
     let mut leadership = raft.leadership();
@@ -398,7 +408,7 @@ async fn run_leadership_loop(
         tracing::info!("this manager leads");
         let term = stop.child_token();
         let tasks = TaskGroup::new(term.clone());
-        routes.send_replace(Some(start_reconcilers(&raft, &parts, &port, predecessor, &tasks, &term)));
+        routes.send_replace(Some(start_reconcilers(&raft, &parts, &port, predecessor, &monitors, &tasks, &term)));
         // Cancel safe: all arms only wait.
         let failure = tokio::select! {
             biased;
@@ -410,6 +420,7 @@ async fn run_leadership_loop(
             reason = tasks.wait_for_failure() => Some(reason),
         };
         routes.send_replace(None);
+        monitors.send_replace(None);
         if let Some(reason) = failure.clone() {
             tracing::error!(reason, "this manager ends its term as leader");
             failures.send_replace(Some(TermFailure { reason, time: parts.surroundings.clock.instant() }));
@@ -504,6 +515,7 @@ fn start_reconcilers(
     parts: &ManagerDeps,
     port: &Arc<ReachabilityMonitor>,
     predecessor: Option<Member>,
+    monitors: &watch::Sender<Option<Monitor>>,
     tasks: &TaskGroup,
     stop: &CancellationToken,
 ) -> Routes {
@@ -512,6 +524,10 @@ fn start_reconcilers(
     let dispatcher = Dispatcher::new(store.clone(), parts.timing, given(), stop.clone())
         .with_unreachability_check(port_reachability_check(port.clone()));
     let logs = LogBroker::new(store.clone(), given(), stop.clone());
+    let problems =
+        Monitor::new(store.clone(), given(), parts.timing, dispatcher.node_reports()).with_raft(raft.clone());
+    monitors.send_replace(Some(problems.clone()));
+    tasks.spawn("problem monitor", problems.clone().run(logs.clone(), stop.clone()));
     let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock: given().clock };
     let volume_steps =
         Arc::new(GrpcStepTransport { dialer, store: store.clone(), own_id: parts.state.node_id.clone() });
@@ -523,6 +539,7 @@ fn start_reconcilers(
         ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, given(), stop.clone())
             .with_external_ca(parts.outside.clone())
             .with_volume_steps(volume_steps)
+            .with_webhooks(parts.outside.machine.webhook_sender())
             .with_usage_watchers(dispatcher.usage_watchers());
     let images = Broker::new(store.clone(), given().clock).with_read_barrier(raft.clone());
     let hearsay = placement_hints(&images, &dispatcher);
@@ -555,6 +572,7 @@ fn start_reconcilers(
         }
     });
     tasks.spawn("control API", control.clone().resolve_proposals_until_stopped());
+    tasks.spawn("alert driver", control.alert_driver(problems.clone()).run());
     tasks.spawn("release driver", control.release_driver().run());
     tasks.spawn("log broker", {
         let logs = logs.clone();
@@ -569,8 +587,10 @@ fn start_reconcilers(
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RoutesServer::new(control.clone()))
         .add_service(RouteKeysServer::new(route_keys))
+        .add_service(AlertControlServer::new(control.clone()))
         .add_service(BackupControlServer::new(control.clone()))
         .add_service(ReleaseControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(control.status_server(problems))
         .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))

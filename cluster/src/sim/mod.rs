@@ -17,6 +17,8 @@ mod addresses;
 #[cfg(test)]
 mod admission;
 #[cfg(test)]
+mod alerts;
+#[cfg(test)]
 mod canary;
 #[cfg(test)]
 mod clocks;

@@ -1,6 +1,7 @@
 //! The replicated state: [`View`] is an immutable snapshot, changed only by committed raft entries.
 
 mod admission;
+pub(crate) mod alerts;
 mod batch;
 mod change_log;
 mod debounce_bypass;
@@ -14,6 +15,7 @@ mod records;
 pub(crate) mod releases;
 mod requests;
 mod routes;
+pub(crate) mod runs;
 mod schema_version;
 mod view;
 mod volume_data;

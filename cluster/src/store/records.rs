@@ -41,6 +41,11 @@ record_bodies! {
     Release "release",
     ReleaseData "release-data",
     Admission "admission",
+    ProblemSettings "problem-settings",
+    Alert "alert",
+    AlertTarget "alert-target",
+    AlertSilence "alert-silence",
+    AlertSettings "alert-settings",
 }
 
 fn record_id<T: RecordBody>(key: &str) -> String {

@@ -66,8 +66,10 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "Control",
             "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
         )
+        | ("AlertControl", "GetAlertConfig")
         | ("Routes", "ListRoutes")
         | ("ReleaseControl", "GetRelease" | "ListReleases" | "ListExternalVolumes")
+        | ("StatusControl", "GetStatus")
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {
             (Access::Manager, HandledBy::Leader, Failover::AnyManager)
         }
@@ -85,6 +87,8 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         | ("BackupControl", "ListCatalog" | "StartRestore" | "StartCheck" | "StartVerification")
         | ("BackupControl", "DescribeOperation" | "RemoveSnapshots" | "ResumeBackups" | "AcceptLoss")
         | ("ReleaseControl", "StartRelease" | "RemoveReleases" | "CheckServices")
+        | ("AlertControl", "CreateAlertTarget" | "RemoveAlertTarget" | "ResumeAlertTarget" | "TestAlertTarget")
+        | ("AlertControl", "CreateAlertSilence" | "RemoveAlertSilence" | "UpdateAlertSettings" | "UpdateAlertKind")
         | ("Routes", "GetRouteCa" | "RetryCertificate")
         | ("RouteKeys", "ListRouteKeys" | "RenewRouteKey" | "RevokeRouteKey" | "WaitForProxies")
         | ("RouteKeys", "RotateRouteCa" | "DeactivateAcmeAccount") => {

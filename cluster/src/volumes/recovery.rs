@@ -8,13 +8,14 @@ use crate::model::{Cluster, TaskState};
 use crate::store::{LEVEL, View, remove, update};
 
 /// Makes tasks wait until their nodes confirm the volumes, ends the operations without deleting any copy, and suspends all writes to
-/// repositories.
+/// repositories and alert targets.
 pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
     let mut actions: Vec<_> = view.volume_copies().values().map(|copy| unconfirmed(copy)).collect();
     // This is the only manager, and a snapshot of release 0.2.0 is at a level without records.
     actions.extend(view.cluster().map(|cluster| update(Cluster { level: LEVEL, ..Cluster::clone(cluster) })));
     actions.push(suspend_writes(view));
+    actions.extend(view.pause_alert_targets(|_| true));
     for operation in view.operations() {
         let kept = |operation| update(VolumeOperation { keeps_source: true, ..operation });
         if operation.has_ended() {

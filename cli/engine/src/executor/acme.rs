@@ -355,7 +355,7 @@ fn check_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Resul
 }
 
 /// A date counts from the response's `Date`, so the clocks need not agree.
-fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = value.parse() {
         return Some(Duration::from_secs(seconds));
@@ -366,7 +366,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Classifies an error by its innermost cause.
-fn connection_error(error: &(dyn StdError + 'static)) -> AcmeError {
+pub(super) fn connection_error(error: &(dyn StdError + 'static)) -> AcmeError {
     // The error inside an `io::Error` is not its `source`.
     if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
         return connection_error(inner);

@@ -6,11 +6,13 @@
 
 mod acme;
 mod controller;
+mod health;
 mod hooks;
 mod image_gc;
 mod images;
 mod limiter;
 mod listeners;
+mod log_search;
 #[cfg(test)]
 mod log_tests;
 mod logs;
@@ -23,6 +25,7 @@ mod tunnel;
 pub(crate) mod upgrade;
 mod volumes;
 mod watch;
+mod webhook;
 
 use crate::convert::task_to_container::AssignedNetworkInfo;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -87,7 +90,9 @@ pub(crate) struct NodeExecutor {
     /// Executes maintenance requests; `None` refuses them.
     engine: Option<Engine>,
     volumes: Arc<volumes::NodeVolumes>,
+    health: tokio::sync::Mutex<health::HealthSampler>,
     acme: Arc<dyn AcmeClient>,
+    webhooks: Arc<webhook::Sender>,
 }
 
 /// What all controllers share.
@@ -245,8 +250,10 @@ impl NodeExecutor {
         Ok(Self {
             volumes: Arc::new(volumes::NodeVolumes::new(Arc::clone(&machine))),
             machine,
+            health: tokio::sync::Mutex::default(),
             upgrader: None,
             engine: None,
+            webhooks: Arc::new(webhook::Sender::new(certificate_bundle.clone())),
             acme: acme::client(&Environment { certificate_bundle, ..Environment::default() }),
         })
     }
@@ -468,6 +475,10 @@ impl Executor for NodeExecutor {
         .await
     }
 
+    async fn measure_health(&self) -> Option<skep_cluster::api::NodeHealth> {
+        Some(self.health.lock().await.measure(&self.machine).await)
+    }
+
     fn busy_quarters(&self) -> u32 {
         procfs::busy_quarters()
     }
@@ -529,6 +540,10 @@ impl Executor for NodeExecutor {
         Some(self.volumes.clone())
     }
 
+    fn webhook_sender(&self) -> Option<Arc<dyn skep_cluster::executor::WebhookSender>> {
+        Some(self.webhooks.clone())
+    }
+
     fn acme_client(&self) -> Option<Arc<dyn AcmeClient>> {
         Some(Arc::clone(&self.acme))
     }
@@ -544,6 +559,15 @@ impl Executor for NodeExecutor {
         self.upgrader.clone()
     }
 
+    fn search_logs(
+        &self,
+        search: &skep_cluster::api::LogSearch,
+        tasks: &[Arc<Task>],
+        options: &skep_cluster::model::LogOptions,
+    ) -> Option<futures::stream::BoxStream<'static, log_search::Batch>> {
+        Some(log_search::search_logs(Arc::clone(&self.machine), search.clone(), tasks.to_vec(), options.clone()))
+    }
+
     async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError> {
         skep_image::resolve_host_name(name).await.map_err(ExecutorError::Temporary)
     }
@@ -554,6 +578,7 @@ impl Executor for NodeExecutor {
             let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
             found.extend(machine.lock_networks().diagnose_failed_networks());
             found.extend(machine.proxy.diagnose_firewall());
+            found.extend(crate::agent::diagnose_this_agent());
             found.extend(engine.iter().flat_map(Engine::diagnose_firewall));
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
@@ -583,6 +608,8 @@ impl Executor for NodeExecutor {
                 |(_, id)| remove_container(&machine.runtime, id),
                 |one| removed.push(one),
             );
+            // No agent would expire them, and the next swarm must not read them.
+            removed.push(machine.runtime.log_archive().remove(|_| true).map(drop).map_err(from_runtime_error));
             *machine.lock_networks() = Networks::default();
             machine.lock_mesh_ports().retain(&[]);
             network::reconcile_node_local_networks(machine.runtime.net(), &[]);

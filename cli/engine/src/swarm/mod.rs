@@ -4,6 +4,7 @@
 //! Services are in [`crate::services`], nodes in [`crate::nodes`].
 
 pub mod addresses;
+pub mod alerts;
 pub mod connectivity;
 mod join;
 mod lock;
@@ -17,6 +18,7 @@ pub mod serve;
 pub mod settings;
 pub mod snapshot;
 pub mod start;
+pub mod status;
 pub mod tokens;
 pub mod upgrade;
 pub mod usage;

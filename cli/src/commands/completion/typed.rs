@@ -265,6 +265,7 @@ fn sources_for_flag(verb: &str, name: &str, value: &str) -> CandidateSources {
             CandidateSources::names(&[Kind::Network])
         }
         "secret" | "secret-add" | "secret-rm" if verb != "build" => CandidateSources::names(&[Kind::Secret]),
+        "url-secret" => CandidateSources::names(&[Kind::Secret]),
         "after" | "after-rm" => CandidateSources::names(&[Kind::Service]),
         "route-rm" => CandidateSources::names(&[Kind::Route]),
         "link" | "volumes-from" => CandidateSources::names(&[Kind::Container(&[])]),

@@ -1,5 +1,6 @@
 //! Recovery from a lost quorum (`--force-new-cluster`) and from a change of the host's address.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use skep_common::ErrorKind;
@@ -73,6 +74,7 @@ impl ActiveNode {
         }
         let (mut actions, own) = (vec![update(cluster)], self.identity());
         actions.extend(role);
+        actions.extend(view.pause_alert_targets(crate::store::alerts::is_heartbeat));
         if !view.nodes().contains_key(&own.node_id) {
             actions.push(create(ca::new_node(&own, NodeAvailability::Active)));
         }
@@ -95,6 +97,9 @@ impl ActiveNode {
     }
 
     /// Switches to new addresses. The worker reports them to the leader, as does the manager when it starts.
+    ///
+    /// # Errors
+    /// If they cannot be saved yet. They are in use nevertheless.
     fn switch_addresses(
         &self,
         addresses: Addresses,
@@ -106,10 +111,10 @@ impl ActiveNode {
             change(&mut state.managers);
             state.clone()
         };
-        self.files.save_state(&state)?;
+        let saved = self.save_state();
         self.managers.set_managers(state.manager_peers());
         self.worker.lock().unwrap_or_else(PoisonError::into_inner).cancel();
-        Ok(())
+        saved
     }
 
     /// Detects a change of the host's address and switches to the new one: until other nodes know it, they send to the
@@ -117,6 +122,9 @@ impl ActiveNode {
     pub(super) async fn watch_host_address_changes(self: Arc<Self>) {
         let mut suspected = None;
         loop {
+            if self.has_unsaved_state.swap(false, Ordering::SeqCst) && self.save_state().is_ok() {
+                tracing::info!("saved the node's addresses, which had failed before");
+            }
             let state = self.state().clone();
             let found = addresses::detect_address_change(&state);
             let trouble = found.error_message();
@@ -133,8 +141,7 @@ impl ActiveNode {
                     suspected = None;
                     self.state().own = own;
                     self.state().beside = beside;
-                    let state = self.state().clone();
-                    self.files.save_state(&state)
+                    self.save_state()
                 }
                 // Confirmed by two polls, since an address that is being reconfigured disappears briefly.
                 AddressChange::Moved(addresses) if suspected.as_ref() == Some(&addresses) => {
@@ -163,12 +170,12 @@ impl ActiveNode {
             "the machine has a new address"
         );
         let _replacing = self.replacing.lock().await;
-        self.switch_addresses(addresses, |_| {})?;
+        let saved = self.switch_addresses(addresses, |_| {});
         let is_manager = self.manager.borrow().is_some();
         if is_manager {
             self.stop_manager().await;
             self.start_manager(None).await?;
         }
-        Ok(())
+        saved
     }
 }

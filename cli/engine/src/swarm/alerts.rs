@@ -1,0 +1,90 @@
+//! Alert targets, silences and settings: `skep alert`.
+
+pub use skep_cluster::api::{
+    AlertConfig, AlertSettings, CreateAlertSilenceRequest, CreateAlertTargetRequest, ListedAlertKind,
+    ListedAlertSilence, ListedAlertTarget, UpdateAlertKindRequest,
+};
+use skep_cluster::api::{AlertObjectRequest, GetAlertConfigRequest};
+
+use crate::client::Swarm;
+use crate::error::Result;
+
+impl Swarm {
+    /// The targets, the active silences and the settings.
+    ///
+    /// # Errors
+    /// The leader is unreachable, or its release has no alerts.
+    pub async fn alert_config(&self) -> Result<AlertConfig> {
+        Ok(self.client().get_alert_config(GetAlertConfigRequest {}).await?)
+    }
+
+    /// Adds a webhook, and returns its ID.
+    ///
+    /// # Errors
+    /// The name is taken, or the secret holds no URL.
+    pub async fn create_alert_target(&self, request: CreateAlertTargetRequest) -> Result<String> {
+        Ok(self.client().create_alert_target(request).await?.id)
+    }
+
+    /// Removes a webhook.
+    ///
+    /// # Errors
+    /// There is no such target.
+    pub async fn remove_alert_target(&self, name: &str) -> Result<()> {
+        self.client().remove_alert_target(AlertObjectRequest { r#ref: name.to_owned() }).await?;
+        Ok(())
+    }
+
+    /// Lets a restored or recovered swarm use a webhook again.
+    ///
+    /// # Errors
+    /// There is no such target.
+    pub async fn resume_alert_target(&self, name: &str) -> Result<()> {
+        self.client().resume_alert_target(AlertObjectRequest { r#ref: name.to_owned() }).await?;
+        Ok(())
+    }
+
+    /// Has the leader send a test message.
+    ///
+    /// # Errors
+    /// The webhook has not accepted it.
+    pub async fn test_alert_target(&self, name: &str) -> Result<()> {
+        self.client().test_alert_target(AlertObjectRequest { r#ref: name.to_owned() }).await?;
+        Ok(())
+    }
+
+    /// Holds back some alerts for a time, and returns the silence's ID.
+    ///
+    /// # Errors
+    /// A selector names nothing, or the duration is out of range.
+    pub async fn create_alert_silence(&self, request: CreateAlertSilenceRequest) -> Result<String> {
+        Ok(self.client().create_alert_silence(request).await?.id)
+    }
+
+    /// Ends a silence.
+    ///
+    /// # Errors
+    /// There is no such silence.
+    pub async fn remove_alert_silence(&self, id: &str) -> Result<()> {
+        self.client().remove_alert_silence(AlertObjectRequest { r#ref: id.to_owned() }).await?;
+        Ok(())
+    }
+
+    /// Changes the settings that are present.
+    ///
+    /// # Errors
+    /// A value is out of range.
+    pub async fn update_alert_settings(&self, change: AlertSettings) -> Result<()> {
+        self.client().update_alert_settings(change).await?;
+        Ok(())
+    }
+
+    /// Changes the delay or threshold of a kind of problem.
+    ///
+    /// # Errors
+    /// There is no such kind, or a value is out of range.
+    pub async fn update_alert_kind(&self, request: UpdateAlertKindRequest) -> Result<()> {
+        self.client().update_alert_kind(request).await?;
+        Ok(())
+    }
+}

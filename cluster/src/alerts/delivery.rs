@@ -1,0 +1,86 @@
+//! Sends one message to a target, and judges the response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use hyper::StatusCode;
+
+use super::format::{self, Message};
+use super::settings::Settings;
+use super::url;
+use crate::api::{Alert, AlertTarget, StoreAction};
+use crate::env::Clock;
+use crate::executor::{WebhookResponse, WebhookSender};
+use crate::store::View;
+use crate::store::alerts::is_heartbeat;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Outcome {
+    /// The version of the URL's secret.
+    pub(crate) url_version: u64,
+    /// `None` if the target has accepted the message.
+    pub(crate) error: Option<String>,
+    pub(crate) retry_after: Option<Duration>,
+}
+
+impl Outcome {
+    /// The change to the target's record, if this outcome differs from the last.
+    pub(crate) fn to_action(&self, view: &View, target_id: &str) -> Option<StoreAction> {
+        let stored = view.record::<AlertTarget>(target_id)?;
+        let confirmed_version = if self.error.is_none() { self.url_version } else { stored.confirmed_version };
+        let target = AlertTarget { error: self.error.clone().unwrap_or_default(), confirmed_version, ..stored.clone() };
+        (target != *stored).then(|| view.put_record(target_id, target))
+    }
+}
+
+pub(crate) fn send(
+    sender: Option<Arc<dyn WebhookSender>>,
+    clock: Arc<dyn Clock>,
+    view: &View,
+    target: &AlertTarget,
+    message: &Message<'_>,
+) -> BoxFuture<'static, Outcome> {
+    let secret = view.blobs().get(target.secret_id.as_str()).ok_or_else(|| "the URL's secret is gone".to_owned());
+    let request = secret.and_then(|secret| url::read(secret, target.format())).map(|url| match is_heartbeat(target) {
+        true => format::heartbeat(url),
+        false => format::request(target.format(), url, &Settings::of(view).swarm_name, message),
+    });
+    let url_version = url::version(view, target);
+    let response = async move {
+        let sender = sender.ok_or("the leader's executor cannot send alerts")?;
+        let response = clock.timeout(TIMEOUT, sender.send(request?)).await;
+        response.map_err(|_| format!("no response within {} seconds", TIMEOUT.as_secs()))?
+    };
+    Box::pin(async move {
+        match response.await {
+            Ok(WebhookResponse { status, retry_after }) => Outcome { url_version, error: refusal(status), retry_after },
+            Err(error) => Outcome { url_version, error: Some(error), retry_after: None },
+        }
+    })
+}
+
+fn refusal(status: u16) -> Option<String> {
+    let advice = match status {
+        200..=299 => return None,
+        // A redirect can turn the POST into a GET of a login page, whose 200 would count as a delivery.
+        300..=399 => ": redirects are not followed, so store the final URL in the secret",
+        400 | 415 | 422 => ": check the target's format",
+        401 | 403 | 404 | 405 | 410 => ": check the URL in the secret",
+        _ => "",
+    };
+    let reason = StatusCode::from_u16(status).ok().and_then(|code| code.canonical_reason());
+    Some(format!("HTTP status {status} ({}){advice}", reason.unwrap_or("unknown")))
+}
+
+/// Whether every target of alerts has failed for longer than that problem's delay. Only a missing heartbeat can report this.
+pub(crate) fn are_alerts_undeliverable(view: &View) -> bool {
+    let has_alert = |target: &AlertTarget| {
+        let open = view.records::<Alert>().filter(|(_, alert)| alert.ended_ns.is_none());
+        open.filter_map(|(_, alert)| alert.problem.as_ref()).any(|problem| problem.object_id == target.id)
+    };
+    let mut targets = view.alert_targets().filter(|target| !is_heartbeat(target)).peekable();
+    targets.peek().is_some() && targets.all(|it| (it.is_paused || !it.error.is_empty()) && has_alert(it))
+}

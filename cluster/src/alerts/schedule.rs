@@ -1,0 +1,62 @@
+//! When a target gets its next request. All times are monotonic.
+
+use skep_common::duration::{SECOND_NS, nanoseconds};
+
+use super::delivery::Outcome;
+
+const BACKOFF_MAX_NS: i64 = 300 * SECOND_NS;
+/// A wrong `Retry-After` must not turn alerts off.
+const RETRY_AFTER_MAX_NS: i64 = 3600 * SECOND_NS;
+
+#[derive(Default)]
+pub(crate) struct Schedule {
+    is_sending: bool,
+    /// When the last request began.
+    started_ns: Option<i64>,
+    /// Since when there has been something to send.
+    pending_since_ns: Option<i64>,
+    backoff: Option<Backoff>,
+}
+
+struct Backoff {
+    delay_ns: i64,
+    until_ns: i64,
+    url_version: u64,
+}
+
+impl Schedule {
+    /// Retries at once if the URL has changed, or if a test has shown that the target works.
+    pub(crate) fn review_backoff(&mut self, url_version: u64, is_failing: bool) {
+        self.backoff.take_if(|backoff| backoff.url_version != url_version || !is_failing);
+    }
+
+    /// When to send a message, which collects the changes of one group interval.
+    pub(crate) fn message_due_ns(&mut self, has_news: bool, group_interval_ns: i64, now_ns: i64) -> Option<i64> {
+        self.pending_since_ns = has_news.then(|| self.pending_since_ns.unwrap_or(now_ns));
+        self.due_ns(self.pending_since_ns? + group_interval_ns)
+    }
+
+    pub(crate) fn heartbeat_due_ns(&self, interval_ns: i64) -> Option<i64> {
+        self.due_ns(self.started_ns.map_or(0, |started_ns| started_ns + interval_ns))
+    }
+
+    fn due_ns(&self, regular_ns: i64) -> Option<i64> {
+        (!self.is_sending).then(|| self.backoff.as_ref().map_or(regular_ns, |backoff| backoff.until_ns))
+    }
+
+    pub(crate) fn start(&mut self, now_ns: i64) {
+        (self.is_sending, self.started_ns) = (true, Some(now_ns));
+    }
+
+    /// A failed heartbeat is retried no later than the next is due, unless the target asks for more time.
+    pub(crate) fn finish(&mut self, outcome: &Outcome, heartbeat_ns: Option<i64>, now_ns: i64) {
+        let doubled_ns = 2 * self.backoff.as_ref().map_or(SECOND_NS, |backoff| backoff.delay_ns);
+        let delay_ns = doubled_ns.min(BACKOFF_MAX_NS).min(heartbeat_ns.unwrap_or(i64::MAX));
+        let requested_ns = outcome.retry_after.map_or(0, nanoseconds).min(RETRY_AFTER_MAX_NS);
+        let until_ns = now_ns + delay_ns.max(requested_ns);
+        self.backoff =
+            outcome.error.is_some().then_some(Backoff { delay_ns, until_ns, url_version: outcome.url_version });
+        self.pending_since_ns.take_if(|_| outcome.error.is_none());
+        self.is_sending = false;
+    }
+}

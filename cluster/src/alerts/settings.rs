@@ -1,0 +1,71 @@
+//! The settings that apply to all alerts: their defaults and limits.
+
+use std::ops::RangeInclusive;
+
+use skep_common::duration::{SECOND_NS, display};
+use skep_common::names::{check_swarm_name, short_id};
+
+use crate::api::{AlertSettings, StoreAction};
+use crate::error::Error;
+use crate::store::View;
+
+const KEY: &str = "swarm";
+const HOUR_NS: i64 = 3600 * SECOND_NS;
+pub(crate) const DAY_NS: i64 = 24 * HOUR_NS;
+
+pub(crate) struct Settings {
+    pub(crate) group_interval_ns: i64,
+    pub(crate) resolve_after_ns: i64,
+    /// 0 if there are no reminders.
+    pub(crate) repeat_interval_ns: i64,
+    pub(crate) swarm_name: String,
+}
+
+impl Settings {
+    pub(crate) fn of(view: &View) -> Self {
+        let stored = view.record::<AlertSettings>(KEY).cloned().unwrap_or_default();
+        let id = view.cluster().map_or("", |cluster| short_id(&cluster.id));
+        Self {
+            group_interval_ns: stored.group_interval_ns.unwrap_or(30 * SECOND_NS),
+            resolve_after_ns: stored.resolve_after_ns.unwrap_or(120 * SECOND_NS),
+            repeat_interval_ns: stored.repeat_interval_ns.unwrap_or(4 * HOUR_NS),
+            swarm_name: stored.swarm_name.unwrap_or_else(|| id.to_owned()),
+        }
+    }
+}
+
+impl From<Settings> for AlertSettings {
+    fn from(settings: Settings) -> Self {
+        Self {
+            group_interval_ns: Some(settings.group_interval_ns),
+            resolve_after_ns: Some(settings.resolve_after_ns),
+            repeat_interval_ns: Some(settings.repeat_interval_ns),
+            swarm_name: Some(settings.swarm_name),
+        }
+    }
+}
+
+/// The action that stores the fields that `change` has.
+pub(crate) fn update(view: &View, change: &AlertSettings) -> Result<StoreAction, Error> {
+    // Slack accepts one message a second.
+    check_duration("group interval", change.group_interval_ns, SECOND_NS..=HOUR_NS)?;
+    check_duration("time to resolve", change.resolve_after_ns, 0..=DAY_NS)?;
+    check_duration("repeat interval", change.repeat_interval_ns.filter(|ns| *ns != 0), 60 * SECOND_NS..=30 * DAY_NS)?;
+    if let Some(name) = &change.swarm_name {
+        check_swarm_name(name).map_err(|error| Error::bad_argument(format!("invalid swarm name: {error}")))?;
+    }
+    let stored = view.record::<AlertSettings>(KEY).cloned().unwrap_or_default();
+    let merged = AlertSettings {
+        group_interval_ns: change.group_interval_ns.or(stored.group_interval_ns),
+        resolve_after_ns: change.resolve_after_ns.or(stored.resolve_after_ns),
+        repeat_interval_ns: change.repeat_interval_ns.or(stored.repeat_interval_ns),
+        swarm_name: change.swarm_name.clone().or(stored.swarm_name),
+    };
+    Ok(view.put_record(KEY, merged))
+}
+
+pub(crate) fn check_duration(name: &str, value_ns: Option<i64>, range: RangeInclusive<i64>) -> Result<(), Error> {
+    let Some(value_ns) = value_ns.filter(|value_ns| !range.contains(value_ns)) else { return Ok(()) };
+    let [value, min, max] = [value_ns, *range.start(), *range.end()].map(display);
+    Err(Error::bad_argument(format!("invalid {name} {value}: use a duration from {min} to {max}")))
+}

@@ -1,0 +1,293 @@
+//! Decides when a problem's alert opens and ends, and what each target has yet to hear. It does no I/O.
+//!
+//! The alerts are kept in memory and copied to the store, so that a leader whose disk is full can still report that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools;
+use skep_common::duration::SECOND_NS;
+use skep_common::human::ellipsis;
+
+use super::settings::Settings;
+use crate::api::{Alert, Problem, StoreAction};
+use crate::problems::Kind;
+use crate::store::alerts::{alert_key, is_heartbeat};
+use crate::store::{View, remove_record};
+
+/// How many ended alerts wait for a failing target. The oldest are dropped.
+const ENDED_MAX: usize = 1000;
+const NAME_CHARS_MAX: usize = 200;
+const TEXT_CHARS_MAX: usize = 600;
+/// Of a longer gap between two observations, only this much counts.
+const GAP_MAX_NS: i64 = 30 * SECOND_NS;
+/// How long a new leader watches a problem whose delay began before the election.
+const TAKEOVER_NS: i64 = 30 * SECOND_NS;
+
+/// In the order in which a message lists them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum State {
+    Opened,
+    Resolved,
+    Ongoing,
+}
+
+impl State {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Opened => "opened",
+            Self::Resolved => "resolved",
+            Self::Ongoing => "ongoing",
+        }
+    }
+}
+
+/// One alert in a message.
+#[derive(Debug, Clone)]
+pub(crate) struct Notice {
+    pub(crate) state: State,
+    pub(crate) problem: Problem,
+    pub(crate) ended_ns: Option<i64>,
+    /// The objects whose problems this node causes.
+    pub(crate) affected: Vec<String>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Time {
+    /// For what is stored or shown.
+    pub(crate) wall_ns: i64,
+    /// For delays.
+    pub(crate) monotonic_ns: i64,
+}
+
+#[derive(Default)]
+struct Timers {
+    /// As this leader first saw it.
+    problem: Option<Problem>,
+    /// How long the problem has been listed in all, so that one that flaps is alerted too.
+    present_ns: i64,
+    /// How long it has been gone without interruption.
+    absent_ns: Option<i64>,
+}
+
+/// All maps are by the alert's key.
+pub(crate) struct Tracker {
+    alerts: BTreeMap<String, Alert>,
+    /// The problems of the last observation.
+    listed: BTreeMap<String, Problem>,
+    timers: BTreeMap<String, Timers>,
+    started: Time,
+    observed_ns: i64,
+}
+
+impl Tracker {
+    /// Continues where the previous leader stopped.
+    pub(crate) fn load(view: &View, now: Time) -> Self {
+        let alerts = view.records::<Alert>().map(|(key, alert)| (key.to_owned(), alert.clone())).collect();
+        Self { alerts, listed: BTreeMap::new(), timers: BTreeMap::new(), started: now, observed_ns: now.monotonic_ns }
+    }
+
+    /// `is_unknown` says that a problem may be absent only for lack of evidence.
+    pub(crate) fn observe(
+        &mut self,
+        view: &View,
+        problems: &[Problem],
+        is_unknown: impl Fn(&Problem) -> bool,
+        now: Time,
+    ) {
+        let elapsed_ns = (now.monotonic_ns - self.observed_ns).min(GAP_MAX_NS);
+        self.observed_ns = now.monotonic_ns;
+        let listed = problems.iter().map(|problem| (alert_key(problem), shortened(problem))).collect();
+        let previous = std::mem::replace(&mut self.listed, listed);
+        for (key, problem) in &self.listed {
+            let inherited_ns = self.inherited_ns(view, problem, now);
+            let timers = self.timers.entry(key.clone()).or_insert_with(|| Timers {
+                problem: Some(problem.clone()),
+                present_ns: inherited_ns,
+                absent_ns: None,
+            });
+            timers.present_ns += if previous.contains_key(key) { elapsed_ns } else { 0 };
+            timers.absent_ns = None;
+        }
+        self.open_alerts(view, now);
+        self.end_alerts(view, is_unknown, elapsed_ns, now);
+        self.forget_delivered(view);
+    }
+
+    /// The part of the delay that passed under earlier leaders. Frequent elections must not postpone an alert for ever.
+    fn inherited_ns(&self, view: &View, problem: &Problem, now: Time) -> i64 {
+        if now.monotonic_ns - self.started.monotonic_ns > TAKEOVER_NS {
+            return 0;
+        }
+        self.started.wall_ns.saturating_sub(problem.since_ns).min(delay_ns(view, problem) - TAKEOVER_NS).max(0)
+    }
+
+    fn open_alerts(&mut self, view: &View, now: Time) {
+        let mut alerted_nodes = BTreeSet::new();
+        for (key, problem) in self.listed.iter().sorted_by_key(|(_, problem)| !is_node_problem(problem)) {
+            let Some(timers) = self.timers.get_mut(key) else { continue };
+            if problem.object_type != "swarm" && alerted_nodes.contains(&problem.caused_by_node) {
+                // It gets its whole delay to recover once the node is back.
+                timers.present_ns = 0;
+                continue;
+            }
+            if view.is_silenced(problem, now.wall_ns) {
+                continue;
+            }
+            if self.alerts.get(key).is_none_or(|alert| alert.ended_ns.is_some()) {
+                if timers.present_ns < delay_ns(view, problem) {
+                    continue;
+                }
+                // For a target that has missed an earlier end, the alert stays open.
+                let alert = self.alerts.entry(key.clone()).or_default();
+                alert.notified_ns.retain(|_, notified_ns| *notified_ns != 0);
+                (alert.problem, alert.ended_ns) = (Some(problem.clone()), None);
+            }
+            alerted_nodes.extend(is_node_problem(problem).then_some(&problem.object_id));
+        }
+    }
+
+    fn end_alerts(&mut self, view: &View, is_unknown: impl Fn(&Problem) -> bool, elapsed_ns: i64, now: Time) {
+        let resolve_after_ns = Settings::of(view).resolve_after_ns;
+        for (key, _) in self.alerts.iter().filter(|(_, alert)| alert.ended_ns.is_none()) {
+            self.timers.entry(key.clone()).or_default();
+        }
+        self.timers.retain(|key, timers| {
+            let alert = self.alerts.get_mut(key).filter(|alert| alert.ended_ns.is_none());
+            let problem = alert.as_ref().and_then(|alert| alert.problem.as_ref()).or(timers.problem.as_ref());
+            if self.listed.contains_key(key) || problem.is_some_and(&is_unknown) {
+                timers.absent_ns = None;
+                return true;
+            }
+            let absent_ns = timers.absent_ns.map_or(0, |absent_ns| absent_ns + elapsed_ns);
+            timers.absent_ns = Some(absent_ns);
+            if absent_ns < resolve_after_ns {
+                return true;
+            }
+            let is_silenced = problem.is_none_or(|problem| view.is_silenced(problem, now.wall_ns));
+            if let Some(alert) = alert {
+                alert.ended_ns = Some(now.wall_ns - absent_ns);
+                // A target that has missed the opening still learns what happened.
+                for target in view.alert_targets().filter(|it| !is_silenced && !is_heartbeat(it) && !it.is_paused) {
+                    alert.notified_ns.entry(target.id.clone()).or_default();
+                }
+            }
+            false
+        });
+    }
+
+    fn forget_delivered(&mut self, view: &View) {
+        let targets = BTreeSet::from_iter(view.alert_targets().map(|target| &target.id));
+        self.alerts.retain(|_, alert| {
+            alert.notified_ns.retain(|id, _| targets.contains(id));
+            !targets.is_empty() && (alert.ended_ns.is_none() || !alert.notified_ns.is_empty())
+        });
+        let ended = self.alerts.iter().filter_map(|(key, alert)| Some((alert.ended_ns?, key.clone())));
+        for (_, key) in ended.sorted().rev().skip(ENDED_MAX) {
+            self.alerts.remove(&key);
+        }
+    }
+
+    /// What the target has yet to hear, most important first.
+    pub(crate) fn notices(&self, view: &View, target_id: &str, now_ns: i64) -> Vec<Notice> {
+        let repeat_ns = Settings::of(view).repeat_interval_ns.unsigned_abs();
+        // A time from the future is as overdue as one from the past.
+        let age_ns = |alert: &Alert| alert.notified_ns.get(target_id).map(|notified_ns| now_ns.abs_diff(*notified_ns));
+        let affected = self.listed.values().into_group_map_by(|problem| problem.caused_by_node.as_str());
+        let (mut notices, mut is_reminder_due) = (Vec::new(), false);
+        for (key, alert) in &self.alerts {
+            let current = self.listed.get(key).filter(|_| alert.ended_ns.is_none());
+            let Some(problem) = current.or(alert.problem.as_ref()) else { continue };
+            let state = match (alert.ended_ns, age_ns(alert)) {
+                (Some(_), Some(_)) => State::Resolved,
+                (None, None) => State::Opened,
+                // Reminders that are half due go along, so that they do not trickle in one by one.
+                (None, Some(age_ns)) if repeat_ns > 0 && age_ns >= repeat_ns / 2 && current.is_some() => State::Ongoing,
+                _ => continue,
+            };
+            if state != State::Resolved && view.is_silenced(problem, now_ns) {
+                continue;
+            }
+            is_reminder_due |= state == State::Ongoing && age_ns(alert) >= Some(repeat_ns);
+            let affected = affected.get(problem.object_id.as_str()).filter(|_| current.is_some_and(is_node_problem));
+            let affected = affected.into_iter().flatten().map(|it| it.object.clone()).sorted().dedup().collect();
+            notices.push(Notice { state, problem: problem.clone(), ended_ns: alert.ended_ns, affected });
+        }
+        notices.retain(|notice| is_reminder_due || notice.state != State::Ongoing);
+        notices.sort_by_cached_key(|notice| (notice.state, notice.problem.kind.parse::<Kind>().ok()));
+        notices
+    }
+
+    /// Records that the target has accepted these notices.
+    pub(crate) fn acknowledge(&mut self, target_id: &str, notices: &[Notice], now_ns: i64) {
+        for notice in notices {
+            let Some(alert) = self.alerts.get_mut(&alert_key(&notice.problem)) else { continue };
+            match notice.state {
+                State::Resolved => alert.notified_ns.remove(target_id),
+                State::Opened | State::Ongoing => alert.notified_ns.insert(target_id.to_owned(), now_ns.max(1)),
+            };
+        }
+    }
+
+    /// The actions that bring the store up to date.
+    pub(crate) fn unsaved_changes<'a>(&'a self, view: &'a View) -> impl Iterator<Item = StoreAction> + 'a {
+        let changed = self.alerts.iter().filter(|(key, alert)| view.record::<Alert>(key) != Some(alert));
+        let removed = view.records::<Alert>().filter(|(key, _)| !self.alerts.contains_key(*key));
+        let changed = changed.map(|(key, alert)| view.put_record(key, alert.clone()));
+        changed.chain(removed.map(|(key, _)| remove_record::<Alert>(key)))
+    }
+}
+
+fn is_node_problem(problem: &Problem) -> bool {
+    problem.object_type == "node" && problem.caused_by_node.is_empty()
+}
+
+fn delay_ns(view: &View, problem: &Problem) -> i64 {
+    problem.kind.parse::<Kind>().map_or(0, |kind| kind.delay_ns(view))
+}
+
+fn shortened(problem: &Problem) -> Problem {
+    Problem {
+        object: ellipsis(&problem.object, NAME_CHARS_MAX),
+        stack: problem.stack.chars().take(TEXT_CHARS_MAX).collect(),
+        cause: ellipsis(&problem.cause, TEXT_CHARS_MAX),
+        remedy: ellipsis(&problem.remedy, TEXT_CHARS_MAX),
+        ..problem.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{AlertTarget, StoreTransaction};
+
+    fn at(seconds: i64) -> Time {
+        Time { wall_ns: seconds * SECOND_NS, monotonic_ns: seconds * SECOND_NS }
+    }
+
+    /// With so many open alerts.
+    fn tracker(count: usize) -> (View, Tracker) {
+        let mut view = View::default();
+        let actions = vec![view.put_record("ops", AlertTarget { id: "ops".into(), ..AlertTarget::default() })];
+        view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
+        let problem = |id: usize| Problem { kind: "disk".into(), object_id: id.to_string(), ..Problem::default() };
+        let mut tracker = Tracker::load(&view, at(0));
+        tracker.observe(&view, &Vec::from_iter((0..count).map(problem)), |_| false, at(0));
+        (view, tracker)
+    }
+
+    #[test]
+    fn missing_evidence_does_not_end_an_alert() {
+        let (view, mut tracker) = tracker(1);
+        (1..600).for_each(|second| tracker.observe(&view, &[], |_| true, at(second)));
+        assert_eq!(tracker.notices(&view, "ops", 0)[0].state, State::Opened);
+        (600..=720).for_each(|second| tracker.observe(&view, &[], |_| false, at(second)));
+        assert_eq!(tracker.notices(&view, "ops", 0)[0].ended_ns, Some(at(600).wall_ns));
+    }
+
+    #[test]
+    fn the_backlog_of_a_failing_target_is_bounded() {
+        let (view, mut tracker) = tracker(ENDED_MAX + 5);
+        (1..=5).for_each(|step| tracker.observe(&view, &[], |_| false, at(30 * step)));
+        assert_eq!(tracker.unsaved_changes(&view).count(), ENDED_MAX);
+    }
+}

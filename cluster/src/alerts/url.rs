@@ -1,0 +1,95 @@
+//! The secrets that hold the targets' URLs. No error quotes any part of one.
+
+use hyper::Uri;
+use itertools::Itertools;
+
+use crate::api::{AlertFormat, AlertTarget};
+use crate::error::Error;
+use crate::model::Blob;
+use crate::store::View;
+
+const URL_BYTES_MAX: usize = 4096;
+
+/// The URL in the secret's current version.
+pub(crate) fn read(secret: &Blob, format: AlertFormat) -> Result<&str, String> {
+    let url = match secret.template_driver.is_empty() {
+        true => parse(secret.version(secret.version).map_or(&[][..], |version| &version.data), format),
+        false => Err("is a template, which only a task can expand: use a plain secret"),
+    };
+    url.map_err(|reason| format!("secret {} {reason}", secret.name()))
+}
+
+fn parse(data: &[u8], format: AlertFormat) -> Result<&str, &'static str> {
+    const INVALID: &str = "is not a URL: store one line of the form https://HOST[:PORT]/PATH";
+    if data.len() > URL_BYTES_MAX {
+        return Err("has more than 4096 bytes: store only the URL");
+    }
+    let text = std::str::from_utf8(data).map_err(|_| "is not UTF-8: convert it")?.trim_start_matches('\u{feff}').trim();
+    if !text.is_ascii() || text.contains('#') {
+        return Err("contains # or a character that is not ASCII: percent-encode it");
+    }
+    let uri: Uri = text.parse().map_err(|_| INVALID)?;
+    let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or(INVALID)?;
+    let has_valid_port = authority.port_u16().is_some() || authority.as_str().ends_with(authority.host());
+    if !matches!(uri.scheme_str(), Some("http" | "https")) || !has_valid_port {
+        return Err(INVALID);
+    }
+    if format == AlertFormat::Ntfy && uri.path().ends_with('/') {
+        return Err("does not end in an ntfy topic: use https://HOST/TOPIC");
+    }
+    Ok(text)
+}
+
+/// The current version of the target's secret.
+pub(crate) fn version(view: &View, target: &AlertTarget) -> u64 {
+    view.blobs().get(target.secret_id.as_str()).map_or(0, |secret| secret.version)
+}
+
+fn users<'a>(view: &'a View, secret: &'a Blob) -> impl Iterator<Item = &'a AlertTarget> {
+    view.alert_targets().filter(|target| target.secret_id == secret.id.as_str())
+}
+
+/// Refuses a version of a secret that a target could not use.
+pub(crate) fn check_fits_targets(view: &View, secret: &Blob) -> Result<(), Error> {
+    users(view, secret).try_for_each(|target| {
+        let refuse = |reason| Error::bad_argument(format!("alert target {}: {reason}", target.name));
+        read(secret, target.format()).map(drop).map_err(refuse)
+    })
+}
+
+pub(crate) fn check_not_used_by_targets(view: &View, secret: &Blob) -> Result<(), Error> {
+    let names = users(view, secret).map(|target| &target.name).join(" ");
+    if names.is_empty() {
+        return Ok(());
+    }
+    let name = secret.name();
+    Err(Error::in_use(format!("secret '{name}' is in use by alerts: free it by `skep alert target rm {names}`")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_must_hold_one_http_url() {
+        for url in ["https://a.test/b?c=d", "http://user:pass@[::1]:8080/b", "http://[::1]", "https://:token@a.test/b"]
+        {
+            assert_eq!(parse(format!("\u{feff}{url}\r\n").as_bytes(), AlertFormat::Json), Ok(url));
+        }
+        let long = format!("http://a/{}", "b".repeat(URL_BYTES_MAX));
+        for url in [
+            "\n",
+            "a.test/b",
+            "ftp://a/b",
+            "http://a/\nhttp://b/",
+            "http://a:99999/",
+            "http://:80",
+            "http://a/#b",
+            &long,
+        ] {
+            assert!(parse(url.as_bytes(), AlertFormat::Json).is_err(), "{url}");
+        }
+        assert!(parse(b"http://a/\xe4", AlertFormat::Json).unwrap_err().contains("UTF-8"));
+        assert!(parse(b"https://a.test", AlertFormat::Ntfy).unwrap_err().contains("topic"));
+    }
+}

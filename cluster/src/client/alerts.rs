@@ -1,0 +1,34 @@
+//! Calls about alerts.
+
+use futures::future::BoxFuture;
+
+use super::volumes::{calls, unwrap_response};
+use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::alert_control_client::AlertControlClient;
+use crate::api::{
+    AlertConfig, AlertObjectRequest, AlertResponse, AlertSettings, CreateAlertSilenceRequest, CreateAlertTargetRequest,
+    GetAlertConfigRequest, UpdateAlertKindRequest,
+};
+use crate::error::Error;
+
+calls! {
+    AlertControlClient:
+    /// The targets, silences and settings.
+    get_alert_config(GetAlertConfigRequest) -> AlertConfig;
+    /// Adds a webhook.
+    create_alert_target(CreateAlertTargetRequest) -> AlertResponse;
+    /// Removes a webhook.
+    remove_alert_target(AlertObjectRequest) -> AlertResponse;
+    /// Lets a restored or recovered swarm use a webhook again.
+    resume_alert_target(AlertObjectRequest) -> AlertResponse;
+    /// Has the leader send a test message, and fails unless the webhook accepts it.
+    test_alert_target(AlertObjectRequest) -> AlertResponse;
+    /// Holds back some alerts for a time.
+    create_alert_silence(CreateAlertSilenceRequest) -> AlertResponse;
+    /// Ends a silence.
+    remove_alert_silence(AlertObjectRequest) -> AlertResponse;
+    /// Changes the settings that are present.
+    update_alert_settings(AlertSettings) -> AlertResponse;
+    /// Changes the delay or threshold of a kind of problem.
+    update_alert_kind(UpdateAlertKindRequest) -> AlertResponse;
+}

@@ -1,0 +1,220 @@
+//! Runs on the leader: evaluates the problems, stores the transitions of their alerts, and sends messages and heartbeats.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use skep_common::ErrorKind;
+use skep_common::duration::{SECOND_NS, nanoseconds, positive_duration};
+
+use super::{ControlService, propose_error_to_api};
+use crate::alerts::delivery::{Outcome, are_alerts_undeliverable};
+use crate::alerts::format::{JSON_NOTICES_MAX, Message};
+use crate::alerts::schedule::Schedule;
+use crate::alerts::settings::Settings;
+use crate::alerts::tracker::{Notice, Time, Tracker};
+use crate::alerts::url;
+use crate::api::{Alert, AlertFormat, AlertSilence, AlertTarget, StoreAction};
+use crate::error::Error;
+use crate::liveness::waiting;
+use crate::problems::Monitor;
+use crate::store::alerts::{is_heartbeat, is_silence_active};
+use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
+
+const PASS_INTERVAL_NS: i64 = 5 * SECOND_NS;
+/// Bounds the wakeups of a busy swarm that has no target.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A request that has ended.
+struct Delivery {
+    target_id: String,
+    heartbeat_ns: Option<i64>,
+    notices: Vec<Notice>,
+    outcome: Outcome,
+}
+
+pub(crate) struct AlertDriver {
+    control: ControlService,
+    problems: Monitor,
+    /// The origin of the monotonic times.
+    epoch: Instant,
+    /// Loaded by the first pass that has a quorum.
+    tracker: Option<Tracker>,
+    /// By target ID.
+    schedules: BTreeMap<String, Schedule>,
+    /// By target ID.
+    unsaved_outcomes: BTreeMap<String, Outcome>,
+    next_pass_ns: i64,
+    /// The last pass has confirmed the quorum and stored its changes.
+    is_working: bool,
+}
+
+impl ControlService {
+    pub(crate) fn alert_driver(&self, problems: Monitor) -> AlertDriver {
+        AlertDriver {
+            control: self.clone(),
+            problems,
+            epoch: self.surroundings.clock.instant(),
+            tracker: None,
+            schedules: BTreeMap::new(),
+            unsaved_outcomes: BTreeMap::new(),
+            next_pass_ns: 0,
+            is_working: true,
+        }
+    }
+}
+
+impl AlertDriver {
+    /// Runs until the leader's term ends.
+    pub(crate) async fn run(mut self) {
+        self.control.stop.clone().run_until_cancelled(self.run_passes()).await;
+    }
+
+    async fn run_passes(&mut self) {
+        let clock = self.control.surroundings.clock.clone();
+        let mut views = self.control.store.watch();
+        let mut requests = FuturesUnordered::new();
+        loop {
+            views.mark_unchanged();
+            if requests.is_empty() && !has_work(&self.control.store.view()) {
+                self.tracker = None;
+                clock.sleep(IDLE_INTERVAL).await;
+                if views.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            let mut finished = Vec::new();
+            let started = {
+                // Requests continue while the pass waits for Raft, or they would time out. Cancel safe: it is pinned.
+                let mut pass = std::pin::pin!(waiting("the managers to confirm its changes", self.pass()));
+                loop {
+                    tokio::select! {
+                        biased;
+                        started = &mut pass => break started,
+                        Some(delivery) = requests.next() => finished.push(delivery),
+                    }
+                }
+            };
+            requests.extend(started);
+            if finished.is_empty() {
+                let delay = positive_duration(self.next_pass_ns - self.now().monotonic_ns).unwrap_or_default();
+                // Cancel safe: the requests stay in their set.
+                tokio::select! {
+                    biased;
+                    Some(delivery) = requests.next() => finished.push(delivery),
+                    () = clock.sleep(delay) => {}
+                }
+            }
+            finished.into_iter().for_each(|delivery| self.finish(delivery));
+        }
+    }
+
+    fn now(&self) -> Time {
+        let clock = &self.control.surroundings.clock;
+        Time {
+            wall_ns: clock.now_ns(),
+            monotonic_ns: nanoseconds(clock.instant().saturating_duration_since(self.epoch)),
+        }
+    }
+
+    /// Returns the requests to make. A leader that the other managers do not confirm makes none.
+    async fn pass(&mut self) -> Vec<BoxFuture<'static, Delivery>> {
+        let confirmed = self.control.store.linearizable_view().await;
+        let result = match &confirmed {
+            Ok(view) => self.observe_and_save(view).await,
+            Err(error) => Err(propose_error_to_api(error)),
+        };
+        match (&result, self.is_working) {
+            (Err(error), true) => tracing::warn!(%error, "cannot store alerts; sending no heartbeats until that works"),
+            (Ok(()), false) => tracing::info!("alerts are stored again"),
+            _ => {}
+        }
+        self.is_working = result.is_ok();
+        let view = self.control.store.view();
+        self.next_pass_ns = self.now().monotonic_ns + PASS_INTERVAL_NS.min(Settings::of(&view).group_interval_ns / 2);
+        self.schedules.retain(|id, _| view.record::<AlertTarget>(id).is_some());
+        // A commit may have failed because another manager leads by now.
+        if !self.is_working && (confirmed.is_err() || self.control.store.linearizable_view().await.is_err()) {
+            return Vec::new();
+        }
+        view.alert_targets().filter(|it| !it.is_paused).filter_map(|target| self.start_if_due(&view, target)).collect()
+    }
+
+    async fn observe_and_save(&mut self, view: &View) -> Result<(), Error> {
+        let problems = view.alert_targets().next().map(|_| self.problems.clone());
+        let evaluate = move || problems.map(|problems| problems.evaluate()).unwrap_or_default();
+        let evaluation = self.control.surroundings.run_blocking(evaluate).await;
+        let evaluation =
+            evaluation.map_err(|_| Error::new(ErrorKind::Internal, "the evaluation of problems failed"))?;
+        let now = self.now();
+        let tracker = self.tracker.get_or_insert_with(|| Tracker::load(view, now));
+        tracker.observe(view, &evaluation.problems, |problem| evaluation.is_unknown(problem), now);
+        while !self.unsaved_changes(&self.control.store.view()).is_empty() {
+            self.control.decide_and_commit(|view| Ok((self.unsaved_changes(view), ()))).await?;
+        }
+        self.unsaved_outcomes.clear();
+        Ok(())
+    }
+
+    /// As many as fit into a transaction.
+    fn unsaved_changes(&self, view: &View) -> Vec<StoreAction> {
+        let now_ns = self.now().wall_ns;
+        let outcomes = self.unsaved_outcomes.iter().filter_map(|(id, outcome)| outcome.to_action(view, id));
+        let expired = view.records::<AlertSilence>().filter(|(_, silence)| !is_silence_active(silence, now_ns));
+        let expired = expired.map(|(id, _)| remove_record::<AlertSilence>(id));
+        let alerts = self.tracker.iter().flat_map(|tracker| tracker.unsaved_changes(view));
+        outcomes.chain(expired).chain(alerts).take(TRANSACTION_ACTIONS_MAX).collect()
+    }
+
+    fn start_if_due(&mut self, view: &View, target: &AlertTarget) -> Option<BoxFuture<'static, Delivery>> {
+        let now = self.now();
+        let schedule = self.schedules.entry(target.id.clone()).or_default();
+        let is_failing =
+            self.unsaved_outcomes.get(&target.id).map_or(!target.error.is_empty(), |it| it.error.is_some());
+        schedule.review_backoff(url::version(view, target), is_failing);
+        let heartbeat_ns = is_heartbeat(target).then_some(target.heartbeat_ns);
+        let mut notices = Vec::new();
+        let due_ns = match heartbeat_ns {
+            Some(_) if !self.is_working || are_alerts_undeliverable(view) => return None,
+            Some(interval_ns) => schedule.heartbeat_due_ns(interval_ns)?,
+            None => {
+                notices = self.tracker.as_ref()?.notices(view, &target.id, now.wall_ns);
+                schedule.message_due_ns(!notices.is_empty(), Settings::of(view).group_interval_ns, now.monotonic_ns)?
+            }
+        };
+        if due_ns > now.monotonic_ns {
+            self.next_pass_ns = self.next_pass_ns.min(due_ns);
+            return None;
+        }
+        schedule.start(now.monotonic_ns);
+        if target.format() == AlertFormat::Json {
+            notices.truncate(JSON_NOTICES_MAX);
+        }
+        let (request, target_id) =
+            (self.control.send_alert(view, target, &Message::Alerts(&notices)), target.id.clone());
+        Some(request.map(move |outcome| Delivery { target_id, heartbeat_ns, notices, outcome }).boxed())
+    }
+
+    fn finish(&mut self, Delivery { target_id, heartbeat_ns, notices, outcome }: Delivery) {
+        let (now, view) = (self.now(), self.control.store.view());
+        let Some(target) = view.record::<AlertTarget>(&target_id) else { return };
+        self.schedules.entry(target_id.clone()).or_default().finish(&outcome, heartbeat_ns, now.monotonic_ns);
+        match (&outcome.error, &mut self.tracker) {
+            (None, Some(tracker)) => tracker.acknowledge(&target_id, &notices, now.wall_ns),
+            (Some(error), _) if *error != target.error => {
+                tracing::warn!(name = target.name, error, "cannot deliver to an alert target; retrying");
+            }
+            _ => {}
+        }
+        self.unsaved_outcomes.insert(target_id, outcome);
+    }
+}
+
+fn has_work(view: &View) -> bool {
+    view.alert_targets().next().is_some()
+        || view.records::<Alert>().next().is_some()
+        || view.records::<AlertSilence>().next().is_some()
+}

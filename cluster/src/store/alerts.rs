@@ -1,0 +1,55 @@
+//! Queries about alerts, their targets and silences.
+
+use skep_common::duration::SECOND_NS;
+
+use super::View;
+use crate::api::{Alert, AlertSilence, AlertTarget, Problem, StoreAction};
+
+/// How far a leader's clock may be behind that of the leader that created a silence.
+const CLOCK_TOLERANCE_NS: i64 = 300 * SECOND_NS;
+
+/// The key of a problem's alert.
+pub(crate) fn alert_key(problem: &Problem) -> String {
+    format!("{}/{}", problem.kind, problem.object_id)
+}
+
+/// A silence from the future was created by a wrong clock, and would hide alerts for longer than was asked.
+pub(crate) fn is_silence_active(silence: &AlertSilence, now_ns: i64) -> bool {
+    (silence.starts_ns.saturating_sub(CLOCK_TOLERANCE_NS)..silence.ends_ns).contains(&now_ns)
+}
+
+pub(crate) fn is_heartbeat(target: &AlertTarget) -> bool {
+    target.heartbeat_ns > 0
+}
+
+impl View {
+    pub(crate) fn alert_targets(&self) -> impl Iterator<Item = &AlertTarget> {
+        self.records().map(|(_, target)| target)
+    }
+
+    pub(crate) fn active_silences(&self, now_ns: i64) -> impl Iterator<Item = &AlertSilence> {
+        self.records().map(|(_, silence)| silence).filter(move |silence| is_silence_active(silence, now_ns))
+    }
+
+    pub(crate) fn is_silenced(&self, problem: &Problem, now_ns: i64) -> bool {
+        let matches = |selector: &str, value: &str| selector.is_empty() || selector == value;
+        self.active_silences(now_ns).any(|silence| {
+            matches(&silence.kind, &problem.kind)
+                && matches(&silence.stack, &problem.stack)
+                && matches(&silence.service_id, &problem.service_id)
+                && (matches(&silence.node_id, &problem.node_id) || silence.node_id == problem.caused_by_node)
+        })
+    }
+
+    /// When the problem began, if its alert is open.
+    pub(crate) fn problem_opened_ns(&self, problem: &Problem) -> Option<i64> {
+        let alert = self.record::<Alert>(&alert_key(problem)).filter(|alert| alert.ended_ns.is_none())?;
+        Some(alert.problem.as_ref()?.since_ns)
+    }
+
+    /// The changes that keep a possible copy of a swarm from using the original's targets.
+    pub(crate) fn pause_alert_targets(&self, select: impl Fn(&AlertTarget) -> bool) -> Vec<StoreAction> {
+        let selected = self.alert_targets().filter(|target| select(target));
+        selected.map(|target| self.put_record(&target.id, AlertTarget { is_paused: true, ..target.clone() })).collect()
+    }
+}
