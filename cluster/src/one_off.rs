@@ -18,6 +18,7 @@ pub const SINCE_LEVEL: u32 = 3;
 const ENDED_GRACE_NS: i64 = 10 * SECOND_NS;
 /// How long a task may be unable to start. A live client gives up earlier.
 const BLOCKED_GRACE_NS: i64 = 120 * SECOND_NS;
+const CLOCK_ERROR_NS: i64 = 5 * BLOCKED_GRACE_NS;
 
 /// Whether a service with these annotations is a one-off job.
 pub fn is_one_off(service: &Annotations) -> bool {
@@ -42,7 +43,8 @@ impl Reconciler for OneOffReaper {
         let jobs = view.services().values().filter(|service| service.spec.mode.is_job() && !service.pending_delete);
         for job in jobs.filter(|job| is_one_off(&job.spec.annotations)) {
             match removal_time_ns(view, job) {
-                Some(time_ns) if time_ns <= now_ns => {
+                // No grace period is that long, so a clock that was ahead has dated it.
+                Some(time_ns) if time_ns <= now_ns || time_ns > now_ns.saturating_add(CLOCK_ERROR_NS) => {
                     decision.push_action(update(Service { pending_delete: true, ..Service::clone(job) }));
                 }
                 Some(time_ns) => decision.schedule_wakeup(time_ns),
@@ -85,6 +87,17 @@ mod tests {
         view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         [1, 60, 3600]
             .map(|seconds| !OneOffReaper.decide(&view, seconds * SECOND_NS, &mut String::new).changes.is_empty())
+    }
+
+    #[test]
+    fn an_abandoned_job_from_the_future_is_removed() {
+        let mut job = Service { id: "job".into(), ..Service::default() };
+        job.spec.mode = Mode::ReplicatedJob(ReplicatedJob::default());
+        job.spec.annotations.labels.insert(LABEL.into(), "web".into());
+        let (mut view, actions, time_ns) = (View::default(), vec![create(job)], 3600 * SECOND_NS);
+        view.apply_transaction(&StoreTransaction { actions, time_ns, ..Default::default() }, 1).unwrap();
+        let removed = |now_ns| OneOffReaper.decide(&view, now_ns, &mut String::new).changes.len();
+        assert_eq!([time_ns - SECOND_NS, SECOND_NS].map(removed), [0, 1]);
     }
 
     #[test]

@@ -248,7 +248,7 @@ pub enum Error {
         source: io::Error,
     },
     /// One of skep's files has invalid content.
-    #[error("damaged file {path}: remove the container with `skep rm -f`", path = path.display())]
+    #[error("damaged file {path}: put back a good copy or, if it is a container's file, remove the container with `skep rm -f`", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,

@@ -211,7 +211,8 @@ impl Engine {
         };
         let asked = runtime.images().last_checked_at(&image.id);
         Ok(asked.is_none_or(|asked| {
-            Duration::try_from(Timestamp::now().duration_since(asked)).is_ok_and(|passed| passed > age)
+            // A check that is dated in the future has an unknown age.
+            Duration::try_from(Timestamp::now().duration_since(asked)).ok().is_none_or(|passed| passed > age)
         }))
     }
 

@@ -71,7 +71,8 @@ pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTim
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.use_authority_key_identifier_extension = true;
     params.serial_number = Some(random_serial_number());
-    params.not_before = (now - BACKDATE).into();
+    // It is part of every chain until the rotation ends, also after a clock that was ahead is corrected.
+    params.not_before = SystemTime::UNIX_EPOCH.into();
     params.not_after = (now + ROOT_VALIDITY).into();
     Ok(params.signed_by(&next_key, &issuer).map_err(error)?.pem())
 }

@@ -36,12 +36,14 @@ pub(crate) fn certificate_validity_period(chain_pem: &[u8]) -> Result<Range<Syst
 pub(crate) fn validity_error(validity: &Range<SystemTime>, now: SystemTime) -> Option<String> {
     match now {
         now if now >= validity.end => Some(format!(
-            "the node's certificate expired at {} (it is {} now): leave the swarm and join it again",
+            "the node's certificate expired at {} (it is {} now): correct this node's clock if it is wrong; otherwise a \
+             manager signs a new one by itself, and a worker must leave the swarm and join it again",
             format_rfc3339(validity.end),
             format_rfc3339(now)
         )),
         now if now < validity.start => Some(format!(
-            "the node's certificate is valid from {} on (it is {} now): set the clock of this node right",
+            "the node's certificate is valid from {} on (it is {} now): correct this node's clock if it is wrong; otherwise \
+             the node asks for a new one, and a worker that gets none must leave the swarm and join it again",
             format_rfc3339(validity.start),
             format_rfc3339(now)
         )),
@@ -112,11 +114,12 @@ mod tests {
         assert_eq!(validity_error(&validity, start), None);
         assert_eq!(
             validity_error(&validity, validity.end).unwrap(),
-            "the node's certificate expired at 2001-09-09T02:46:40Z (it is 2001-09-09T02:46:40Z now): leave the swarm \
-             and join it again"
+            "the node's certificate expired at 2001-09-09T02:46:40Z (it is 2001-09-09T02:46:40Z now): correct this node's \
+             clock if it is wrong; otherwise a manager signs a new one by itself, and a worker must leave the swarm and \
+             join it again"
         );
         assert!(
-            validity_error(&validity, SystemTime::UNIX_EPOCH).unwrap().ends_with("set the clock of this node right")
+            validity_error(&validity, SystemTime::UNIX_EPOCH).unwrap().contains("is valid from 2001-09-09T01:46:40Z")
         );
     }
 

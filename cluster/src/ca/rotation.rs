@@ -255,6 +255,15 @@ mod tests {
     use crate::model::{NodeState, NodeStatus};
     use crate::store::create;
 
+    #[test]
+    fn a_rotation_that_began_in_the_future_continues_when_the_clock_is_corrected() {
+        let now = SystemTime::now();
+        let future = now + super::super::NODE_VALIDITY;
+        let next = requested_root_ca(&RotateRoot::default(), future).unwrap();
+        let both = start_rotation(made(), next, &ExternalSignatures::default(), future).unwrap();
+        verify_rotation(&both, &ExternalSignatures::default(), now).unwrap();
+    }
+
     fn made() -> RootCa {
         requested_root_ca(&RotateRoot::default(), SystemTime::now()).unwrap()
     }

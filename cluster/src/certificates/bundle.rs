@@ -20,6 +20,13 @@ use crate::api::RouteCertificate;
 /// These make a line of 64 characters.
 const PEM_LINE_BYTES: usize = 48;
 
+/// When to renew a certificate that is obtained at `now_ns`.
+pub(super) fn renewal_time_ns(valid_from_ns: i64, expires_at_ns: i64, now_ns: i64) -> i64 {
+    let third_from = |start_ns: i64| expires_at_ns.saturating_sub(start_ns) / 3;
+    // A certificate that is backdated by most of its lifetime must not be due at once.
+    (expires_at_ns - third_from(valid_from_ns)).max(now_ns + third_from(now_ns))
+}
+
 /// A certificate that a proxy can serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Bundle {
@@ -32,9 +39,7 @@ pub(crate) struct Bundle {
 impl Bundle {
     /// Makes this the record's certificate, which ends its order and its back-off.
     pub(super) fn install(self, record: &mut RouteCertificate, issuer: &str, now_ns: i64) {
-        let third_from = |start_ns: i64| self.expires_at_ns.saturating_sub(start_ns) / 3;
-        // A certificate that is backdated by most of its lifetime must not be due at once.
-        let renew_at_ns = (self.expires_at_ns - third_from(self.valid_from_ns)).max(now_ns + third_from(now_ns));
+        let renew_at_ns = renewal_time_ns(self.valid_from_ns, self.expires_at_ns, now_ns);
         *record = RouteCertificate {
             meta: record.meta,
             issuer: issuer.to_owned(),

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::Proxies;
+use super::dates::correct_future_dates;
 use super::failure::Failure;
 use super::plan::{AcmeJob, AcmeSettings, Plan, decide};
 use crate::api::{ObjectKind, RouteCertificate, StoreAction};
@@ -21,6 +22,8 @@ use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, r
 
 /// Bounds the cost of planning while the store is busy.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest sleep before a deadline, because the clock may be set in either direction meanwhile.
+const SLEEP_MAX: Duration = Duration::from_secs(30);
 const STORE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Most of them wait for a validation.
 pub(super) const CONCURRENT_JOBS: usize = 32;
@@ -46,6 +49,7 @@ impl<T: Into<Failure>> From<T> for Interrupted {
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum JobKey {
+    CorrectDates,
     IssueInternal,
     Remove,
     Acme { settings_id: String, job: AcmeJob },
@@ -92,7 +96,10 @@ impl Driver {
                 None => decide(&view, &BTreeMap::new(), clock.now_ns()),
             };
             let due = match plan.wake_at_ns {
-                Some(time_ns) => clock.sleep_until(UNIX_EPOCH + Duration::from_nanos(time_ns.unsigned_abs())),
+                Some(time_ns) => {
+                    let left_ns = time_ns.saturating_sub(clock.now_ns()).max(0);
+                    clock.sleep(Duration::from_nanos(left_ns.unsigned_abs()).min(SLEEP_MAX))
+                }
                 None => pending().boxed(),
             };
             self.start_jobs(&mut running, plan, &view);
@@ -118,6 +125,13 @@ impl Driver {
     }
 
     fn start_jobs<'a>(&'a self, running: &mut Running<'a>, plan: Plan, view: &Arc<View>) {
+        let corrections = Vec::from_iter(correct_future_dates(view, self.env.clock.now_ns()).take(BATCH_SIZE));
+        if !corrections.is_empty() {
+            // Any other write would date the object anew, and so hide its wrong deadlines.
+            running.retain(|key, _| *key == JobKey::CorrectDates);
+            running.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(corrections).boxed());
+            return;
+        }
         let batch = |hosts: &[String]| hosts.iter().take(BATCH_SIZE).map(|host| record_of(view, host)).collect();
         if !plan.internal.is_empty() {
             running.entry(JobKey::IssueInternal).or_insert_with(|| self.issue_internal(batch(&plan.internal)).boxed());
@@ -130,7 +144,7 @@ impl Driver {
             JobKey::Acme { settings_id, job } => {
                 due.contains(job) && plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
             }
-            JobKey::IssueInternal | JobKey::Remove => true,
+            JobKey::CorrectDates | JobKey::IssueInternal | JobKey::Remove => true,
         });
         let Some(settings) = plan.settings else { return };
         for job in plan.acme {

@@ -5,6 +5,7 @@
 
 mod account;
 mod bundle;
+mod dates;
 mod driver;
 mod failure;
 mod internal;

@@ -15,6 +15,8 @@ use super::bundle::{Bundle, seconds_to_ns};
 use crate::api::RouteAuthority;
 
 const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
+/// The start of 2026. A clock that shows an earlier time is wrong.
+const EARLIEST_PLAUSIBLE_NS: i64 = 1_767_225_600 * skep_common::duration::SECOND_NS;
 const LEAF_VALIDITY: Duration = Duration::from_hours(90 * 24);
 /// For clients whose clocks are behind.
 const BACKDATE: Duration = Duration::from_hours(1);
@@ -39,7 +41,9 @@ pub(super) fn new_root(now_ns: i64) -> Result<RouteAuthority, Error> {
     params.distinguished_name = common_name(&format!("skep routes CA {:08x}", rand::random::<u32>()));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_validity(&mut params, now_ns, ROOT_VALIDITY);
+    // Clients check a root's dates, and skep cannot replace it for them. So a wrong clock must not make it invalid.
+    set_validity(&mut params, now_ns.max(EARLIEST_PLAUSIBLE_NS), ROOT_VALIDITY);
+    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
     Ok(RouteAuthority {
         id: RouteAuthority::INTERNAL.to_owned(),
         cert_pem: params.self_signed(&key)?.pem(),

@@ -6,6 +6,7 @@ mod certificate;
 pub(super) mod connectivity;
 mod metrics;
 mod quorum;
+mod raft_probe;
 mod recovery;
 mod snapshots;
 mod upgrade;
@@ -29,7 +30,7 @@ use super::setup::bind_manager_port;
 use super::state::{NodeFiles, State, StoredManager as KnownManager};
 use super::task_group::TaskGroup;
 use super::{NodeConfig, NodeError};
-use crate::agent::{Agent, AgentConfig};
+use crate::agent::{Agent, AgentConfig, HealthState};
 use crate::api::control_client::ControlClient;
 use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
@@ -60,8 +61,8 @@ pub(super) struct ActiveNode {
     authority: watch::Sender<NodeAuthority>,
     /// Why the worker has been without a session for some time.
     session_trouble: watch::Sender<Option<String>>,
-    /// Why the worker cannot write.
-    disk_trouble: watch::Sender<String>,
+    /// What the worker reports to the leader about this node.
+    pub(super) health: HealthState,
     /// Why the node cannot fulfil its role.
     error: Mutex<String>,
     /// Why the worker cannot run tasks.
@@ -72,6 +73,10 @@ pub(super) struct ActiveNode {
     snapshot_error: Mutex<String>,
     /// A forced leave is in progress.
     is_leaving: AtomicBool,
+    /// `state` is newer than its file.
+    has_unsaved_state: AtomicBool,
+    /// `tls` is older than its files.
+    has_stale_credentials: AtomicBool,
     /// Held while the manager is being replaced by hand.
     replacing: tokio::sync::Mutex<()>,
     /// Cancels the current worker, which is then restarted.
@@ -113,12 +118,14 @@ impl ActiveNode {
             session: watch::Sender::new(None),
             authority: watch::Sender::default(),
             session_trouble: watch::Sender::new(None),
-            disk_trouble: watch::Sender::default(),
+            health: HealthState::new(config.timing),
             error: Mutex::default(),
             worker_error: Mutex::default(),
             address_trouble: Mutex::default(),
             snapshot_error: Mutex::default(),
             is_leaving: AtomicBool::new(false),
+            has_unsaved_state: AtomicBool::new(false),
+            has_stale_credentials: AtomicBool::new(false),
             replacing: tokio::sync::Mutex::default(),
             worker: Mutex::default(),
             fresh_certificate: Arc::default(),
@@ -138,6 +145,7 @@ impl ActiveNode {
         }
         active.publish_trust_status();
         active.tasks.spawn("worker", active.clone().supervise_worker());
+        active.tasks.spawn("Raft probe", active.clone().run_raft_probe());
         active.tasks.spawn("role supervisor", active.clone().reconcile_role());
         active.tasks.spawn("certificate renewal", active.clone().run_certificate_renewal());
         active.tasks.spawn("address monitor", active.clone().watch_host_address_changes());
@@ -244,7 +252,7 @@ impl ActiveNode {
             };
         }
         if info.error.is_empty() {
-            info.error = crate::model::Node::disk_error_message(&self.disk_trouble.borrow());
+            info.error = crate::model::Node::disk_error_message(&self.health.unready_reason(self.clock().instant()));
         }
         if info.error.is_empty() {
             info.error = get_locked_string(&self.snapshot_error);
@@ -531,7 +539,7 @@ impl ActiveNode {
             session: self.session.clone(),
             authority: self.authority.clone(),
             trouble: self.session_trouble.clone(),
-            disk_trouble: self.disk_trouble.clone(),
+            health: self.health.clone(),
             drain: crate::agent::DRAIN_DEFAULT,
             timing: self.config.timing,
             surroundings: self.config.surroundings.clone(),
@@ -595,7 +603,7 @@ impl ActiveNode {
                 Some(message) => self.apply_session_message(&message).await,
                 None => Ok(()),
             };
-            match followed.and(self.supervise_manager().await) {
+            match followed.and(self.reload_stale_credentials()).and(self.supervise_manager().await) {
                 Ok(()) => {
                     self.set_error(String::new());
                     delay = self.config.timing.scaled_millis(100);
@@ -652,9 +660,15 @@ impl ActiveNode {
             let changed = state.managers != known;
             state.managers = known;
             state.detours = self.managers.fallback_addrs();
-            changed.then(|| state.clone())
+            changed
         };
-        changed.map_or(Ok(()), |state| self.files.save_state(&state))
+        if changed { self.save_state() } else { Ok(()) }
+    }
+
+    /// After a failure, the address monitor calls this again until it succeeds.
+    fn save_state(&self) -> Result<(), NodeError> {
+        let state = self.state().clone();
+        self.files.save_state(&state).inspect_err(|_| self.has_unsaved_state.store(true, Ordering::SeqCst))
     }
 
     /// Starts or stops the manager to match the certificate's role, and restarts it after a failure.
@@ -735,6 +749,9 @@ fn manager_leave_error(raft: &RaftNode) -> String {
     let voters = members.iter().filter(|member| member.voter);
     let all = voters.clone().count();
     let reachable = voters.filter(|member| raft.is_member_reachable(member.raft_id)).count();
+    if let Some(refusal) = raft.refusal_message().filter(|_| !raft.leadership().borrow().leading) {
+        return format!("{text}{refusal} Use `--force` to leave, which erases this node's copy of the swarm's state.");
+    }
     if raft.leadership().borrow().leader.is_none() {
         text.push_str("Doing so may lose the consensus of your cluster. ");
     } else if all <= 1 {

@@ -89,7 +89,7 @@ impl Keys {
         let damaged = |reason: String| NodeError::Damaged { path: path.clone(), reason };
         let content: KeyFile = serde_json::from_slice(&written).map_err(|error| damaged(error.to_string()))?;
         if content.version > VERSION {
-            return Err(damaged(format!("version {} was written by a newer release", content.version)));
+            return Err(super::state::newer_format_error(path, content.version));
         }
         let bytes = STANDARD.decode(&content.keys).map_err(|error| damaged(error.to_string()))?;
         if !content.sealed {

@@ -120,6 +120,12 @@ pub(super) struct NodeFiles {
     replacing: Arc<Mutex<()>>,
 }
 
+/// A file from a newer release is intact, so the advice for a damaged one would destroy data.
+pub(super) fn newer_format_error(path: PathBuf, version: impl std::fmt::Display) -> NodeError {
+    let reason = format!("its format {version} was written by a newer release of skep: install that release again");
+    crate::raft::RaftError::Newer { path, reason }.into()
+}
+
 impl NodeFiles {
     /// Opens the files of a node that is in a swarm.
     ///
@@ -251,7 +257,7 @@ impl NodeFiles {
         let damaged = |reason: String| NodeError::Damaged { path: path.clone(), reason };
         let state: State = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
         if state.version > VERSION {
-            return Err(damaged(format!("version {} was written by a newer release", state.version)));
+            return Err(newer_format_error(path, state.version));
         }
         Ok(state)
     }

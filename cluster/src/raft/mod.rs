@@ -88,7 +88,9 @@ pub enum RaftError {
         offset: u64,
     },
     /// There was a log, and there is none.
-    #[error("{path} is missing, so this manager has lost its raft log: {REMEDY}")]
+    #[error(
+        "{path} is missing, so this manager has lost its raft log. If its disk is not mounted, mount it; otherwise {REMEDY}"
+    )]
     Missing {
         /// The file's path.
         path: PathBuf,

@@ -57,6 +57,8 @@ struct PeerStatus {
     limits_percent: u64,
     /// The last call got no response. Only changes of this are logged.
     silent: bool,
+    /// When and why it last refused a call, unless it has responded since.
+    refusal: Option<(Instant, String)>,
 }
 
 impl PeerLiveness {
@@ -72,7 +74,7 @@ impl PeerLiveness {
     fn record_response(&self, member: RaftId, addr: &str, answer: &RaftMessage) {
         let now = self.clock.instant();
         let back = self.with_peer(member, |member| {
-            (member.answered, member.level) = (Some(now), answer.level);
+            (member.answered, member.level, member.refusal) = (Some(now), answer.level, None);
             std::mem::take(&mut member.silent)
         });
         if back {
@@ -96,15 +98,23 @@ impl PeerLiveness {
         percent != before && percent != 0 && percent != self.timing.scale_percent()
     }
 
-    fn record_no_response(&self, member: RaftId, addr: &str, reason: &str) {
+    fn record_no_response(&self, member: RaftId, addr: &str, status: &Status) {
+        let refusal = crate::transport::refusal_reason(status).map(|reason| (self.clock.instant(), reason));
         // It may come back running an earlier release.
         let noted = self.with_peer(member, |member| {
             member.level = 0;
+            member.refusal = refusal.or(member.refusal.take());
             std::mem::replace(&mut member.silent, true)
         });
         if !noted {
-            tracing::warn!(addr, reason, "a manager does not answer");
+            tracing::warn!(addr, reason = crate::transport::describe_status(status), "a manager does not answer");
         }
+    }
+
+    /// Why `member` has refused this one during the last wait for a leader.
+    pub(super) fn recent_refusal(&self, member: RaftId) -> Option<String> {
+        let (time, reason) = self.with_peer(member, |member| member.refusal.clone())?;
+        (self.clock.instant().saturating_duration_since(time) < self.timing.leader_wait_timeout()).then_some(reason)
     }
 
     /// Whether `member` has answered within `limit`.
@@ -231,9 +241,7 @@ impl PeerClient {
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
         match &answer {
             Ok(answer) => self.heard.record_response(self.target, &self.addr, answer.get_ref()),
-            Err(status) => {
-                self.heard.record_no_response(self.target, &self.addr, &crate::transport::describe_status(status))
-            }
+            Err(status) => self.heard.record_no_response(self.target, &self.addr, status),
         }
         Ok(answer?.into_inner().payload)
     }

@@ -246,7 +246,7 @@ impl RaftNode {
         PositionResponse { leads: self.leadership.borrow().leading, newest: self.log.last_entry_position() }
     }
 
-    /// The state at the end of the log, including entries that may never commit. For display only.
+    /// The state at the end of the log, including entries that may never commit. Never a basis for a write.
     pub(crate) fn uncommitted_view(&self) -> View {
         let mut view = Arc::unwrap_or_clone(self.view());
         self.log.replay_onto(&mut view);
@@ -350,6 +350,13 @@ impl RaftNode {
     pub(crate) fn failure(&self) -> Option<String> {
         let error = self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string);
         error.or_else(|| self.helpers.iter().any(JoinHandle::is_finished).then(|| "one of its tasks ended".to_owned()))
+    }
+
+    /// Returns when openraft has applied all that it knows to be committed, or has stopped. It needs no other member.
+    pub(crate) async fn wait_until_committed_is_applied(&self) {
+        if let Ok(committed) = self.raft.with_raft_state(|state| state.committed).await {
+            self.raft.metrics().wait_for(|metrics| metrics.last_applied >= committed).await.ok();
+        }
     }
 
     /// Bytes of the entries that its log keeps.
@@ -477,8 +484,8 @@ impl Store for RaftNode {
                 .unwrap_or(Ok(()))?;
         }
         let written = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded.into())));
-        self.await_proposal(Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written })
-            .await
+        let proposal = Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written };
+        crate::liveness::waiting("a majority of the managers", self.await_proposal(proposal)).await
     }
 }
 

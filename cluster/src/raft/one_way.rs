@@ -1,5 +1,5 @@
-//! Detects asymmetric connectivity between managers, where only one can connect to the other (as behind a firewall),
-//! and builds the error messages for it.
+//! Explains a missing leader when managers are not lost: only one can connect to the other (as behind a firewall), one
+//! refuses the other, or their addresses have changed.
 
 use std::time::Duration;
 
@@ -26,6 +26,33 @@ impl RaftNode {
         let own = &self.settings.addr;
         (self.elections.contact.time_since_contact() <= self.settings.timing.leader_silence_timeout()).then(|| {
             format!("The manager at {own} cannot connect to the leader at {tried}. If this goes on: {FIREWALL_ADVICE}")
+        })
+    }
+
+    /// Explains a missing leader if another manager runs, but one of the two does not accept the other. Either may be the
+    /// outdated one.
+    pub(crate) fn refusal_message(&self) -> Option<String> {
+        self.members().iter().find_map(|Member { raft_id, addr, .. }| {
+            let (reason, own) = (self.heard.recent_refusal(*raft_id)?, &self.settings.addr);
+            Some(format!(
+                "The manager at {own} finds no leader. The manager at {addr} is running, but the connection is not \
+                 accepted: {reason}. Run \"skep node ls\" there. If that shows this swarm and both clocks are right, the \
+                 node at {own} is outdated, as after a restore of its disk: it must leave the swarm and join it again."
+            ))
+        })
+    }
+
+    /// Explains a missing leader if this manager has an address that the others do not know yet.
+    pub(crate) fn moved_address_message(&self) -> Option<String> {
+        let (members, new) = (self.members(), &self.settings.addr);
+        let old = &members.iter().find(|member| member.raft_id == self.id())?.addr;
+        (old != new && members.len() > 1).then(|| {
+            format!(
+                "This manager has moved from {old} to {new}. If the others have moved too, they are not lost: give {} of \
+                 the {} managers the old address back until \"skep node ls\" shows all as reachable.",
+                members.len() / 2,
+                members.len()
+            )
         })
     }
 

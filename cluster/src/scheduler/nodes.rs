@@ -164,9 +164,29 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
             info.reserve_for_successor(task);
         }
         let failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-        if failed && task.applied_at_ns() > now_ns - FAILURE_WINDOW_NS {
+        // A failure that a wrong clock has dated in the future must not count until then.
+        if failed && task.applied_at_ns().abs_diff(now_ns) < FAILURE_WINDOW_NS.unsigned_abs() {
             *info.failures.entry((task.service_id.clone(), task.spec_version)).or_default() += 1;
         }
     }
     info
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::StoreTransaction;
+    use crate::store::create;
+
+    #[test]
+    fn only_failures_near_the_present_count_against_a_node() {
+        let time_ns = 10 * FAILURE_WINDOW_NS;
+        let mut task = Task { id: "t".into(), node_id: "n".into(), ..Task::default() };
+        (task.status.state, task.status.applied_at_ns) = (TaskState::Failed, time_ns);
+        let (mut view, actions) =
+            (View::default(), vec![create(Node { id: "n".into(), ..Node::default() }), create(task)]);
+        view.apply_transaction(&StoreTransaction { actions, time_ns, ..Default::default() }, 1).unwrap();
+        let failures = |now_ns| collect_node_infos(&view, now_ns)["n"].failures.len();
+        assert_eq!([1, time_ns, 2 * time_ns].map(failures), [0, 1, 0]);
+    }
 }

@@ -383,3 +383,19 @@ fn scaling_down_keeps_the_original_slot_while_it_restarts() {
     change(&mut world, scale(1));
     assert_eq!(data_ids(&mut world, "s"), original);
 }
+
+#[test]
+fn probes_write_only_to_raise_the_generation_of_guarded_data_in_use() {
+    // Four periods of 30 seconds.
+    let writes = |world: &mut World| {
+        let version = world.view.version();
+        world.ticks(120);
+        world.view.version() - version
+    };
+    assert_eq!(writes(&mut world_with(3, replicated(3, "web"))), 0);
+    assert_eq!(writes(&mut world_with(3, ServiceSpec { volume_affinity: false, ..stateful(3) })), 0);
+    let mut world = world_with(3, stateful(1));
+    assert_eq!(writes(&mut world), 4);
+    change(&mut world, |spec| spec.mode = Mode::Replicated(0));
+    assert_eq!(writes(&mut world), 0);
+}

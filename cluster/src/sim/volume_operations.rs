@@ -400,3 +400,18 @@ fn a_restore_gives_way_to_a_lost_node_that_returns() {
     assert!(swarm.last_operation().error.contains("is back with the volume"));
     assert_eq!(swarm.home(), lost);
 }
+
+#[test]
+fn a_move_completes_although_its_task_started_in_the_future() {
+    let mut swarm = Swarm::new(0, stateful(1));
+    let destination = swarm.other_node();
+    swarm.world.set_clock_forward(3600 * SECOND);
+    swarm.start(VolumeOperationKind::Move, &destination).unwrap();
+    let has_arrived = (0..100).any(|_| {
+        swarm.ticks(1);
+        swarm.world.up("s").iter().any(|task| task.node_id == destination.as_str())
+    });
+    assert!(has_arrived && !swarm.last_operation().has_ended());
+    swarm.world.set_clock_back(3600 * SECOND);
+    swarm.run_until(VolumePhase::Complete);
+}

@@ -35,7 +35,7 @@ impl View {
     pub(crate) fn has_failed_update(&self, service: &Service, now_ns: i64) -> bool {
         let monitor = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
         // A task in a crash loop runs briefly on each attempt.
-        let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns) > monitor;
+        let has_lasted = |task: &Task| now_ns.saturating_sub(task.status.running_at_ns).saturating_abs() > monitor;
         let has_converged = || {
             let mut desired = self.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).peekable();
             desired.peek().is_some()

@@ -161,3 +161,57 @@ async fn a_session_outlasts_the_certificate_with_which_it_began() {
     runs(&manager, 2).await;
     assert_eq!(lost(), before);
 }
+
+const YEAR: Duration = Duration::from_hours(365 * 24);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manager_returns_when_its_clock_is_corrected() {
+    let mut managers = super::lab::swarm(&["m1", "m2"]).await;
+    managers[1].stop().await.unwrap();
+    managers[1].clock.forward(YEAR);
+    managers[1].run();
+    for manager in &managers {
+        let names_clocks =
+            || async { manager.nodes().await.err().filter(|it| it.message().contains("compare the clocks")) };
+        let error = eventually("the cause", names_clocks).await;
+        assert!(!error.message().contains("swarm recover"), "{error}");
+    }
+    managers[1].clock.correct();
+    ready(&managers[0], &managers[1].id().await).await;
+    eventually("a write", || async { managers[1].create_service("web", 0).await.ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_swarm_that_was_created_in_the_future_works_when_the_clocks_are_corrected() {
+    let (manager, mut worker) = (TestNode::start("m1"), TestNode::start("w1"));
+    manager.clock.forward(YEAR);
+    worker.clock.forward(YEAR);
+    manager.init().await;
+    let (token, _) = manager.tokens().await;
+    worker.join(&token, &manager).await.unwrap();
+    manager.clock.correct();
+    worker.clock.correct();
+    for node in [&manager, &worker] {
+        eventually("a valid certificate", || async { node.info().await.error.is_empty().then_some(()) }).await;
+    }
+    worker.stop().await.unwrap();
+    worker.run();
+    let newcomer = TestNode::start("w2");
+    eventually("a node joins", || async { newcomer.join(&token, &manager).await.ok() }).await;
+    ready(&manager, &worker.id().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_certificate_that_could_not_be_loaded_is_loaded_later() {
+    let log = Log::default();
+    let manager = with_short_lives(TestNode::start_heard("m1", log.dispatch())).await;
+    let (token, _) = manager.tokens().await;
+    let root = manager.root().join("swarm/certificates/root-ca.crt");
+    std::fs::rename(&root, root.with_extension("away")).unwrap();
+    manager.clock.forward(HOUR * 50);
+    eventually("the failure", || async { log.lines(&["cannot renew the node's certificate"]).pop() }).await;
+    std::fs::rename(root.with_extension("away"), &root).unwrap();
+    let worker = TestNode::start("w1");
+    worker.clock.forward(HOUR * 50);
+    eventually("a node joins", || async { worker.join(&token, &manager).await.ok() }).await;
+}

@@ -38,6 +38,11 @@ impl Shifted {
     pub(crate) fn forward(&self, by: Duration) {
         self.0.fetch_add(by.as_secs(), Ordering::SeqCst);
     }
+
+    /// Sets it back to the real time, as NTP would.
+    pub(crate) fn correct(&self) {
+        self.0.store(0, Ordering::SeqCst);
+    }
 }
 
 impl Clock for Shifted {

@@ -222,3 +222,67 @@ async fn a_copy_of_a_manager_says_why_it_is_refused() {
     copy.run();
     eventually("the reason", || async { copy.info().await.error.contains("is a copy").then_some(()) }).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_of_managers_that_could_not_be_saved_is_saved_later() {
+    let log = super::spans::Log::default();
+    let (first, second) = (TestNode::start("m1"), TestNode::start("m2"));
+    let worker = TestNode::start_heard("w1", log.dispatch());
+    first.init().await;
+    let (worker_token, manager_token) = first.tokens().await;
+    worker.join(&worker_token, &first).await.unwrap();
+    let path = worker.root().join("swarm/state.json");
+    let has = |text: &str| std::fs::read_to_string(&path).ok()?.contains(text).then_some(());
+    let id = first.id().await;
+    eventually("the first saves", || async { has(&id).and(has("\"data_path\": true")) }).await;
+    // No file can replace a directory.
+    std::fs::remove_file(&path).unwrap();
+    std::fs::create_dir(&path).unwrap();
+    second.join(&manager_token, &first).await.unwrap();
+    eventually("the failure", || async { log.lines(&["state.json"]).pop() }).await;
+    std::fs::remove_dir(&path).unwrap();
+    eventually("the saved list", || async { has(&second.addr) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn managers_that_all_moved_find_each_other_through_one_old_address() {
+    let mut nodes = swarm(&["m1", "m2", "m3"]).await;
+    nodes[0].create_service("before", 0).await.unwrap();
+    for node in &mut nodes {
+        node.stop().await.unwrap();
+    }
+    // A second move leads back.
+    let move_and_run = |node: &mut TestNode| {
+        let new = elsewhere(node);
+        change_files(node, |text| text.replace(&node.addr, &new));
+        node.addr = new;
+        node.run();
+    };
+    nodes.iter_mut().for_each(move_and_run);
+    let advice = "give 1 of the 3 managers the old address back";
+    eventually("the advice", || async { nodes[1].nodes().await.err().filter(|it| it.message().contains(advice)) })
+        .await;
+    for _ in 0..2 {
+        nodes[1].stop().await.unwrap();
+        move_and_run(&mut nodes[1]);
+        for node in &nodes {
+            eventually("each manager at its address", || async {
+                let mut managers = node.nodes().await.ok()?.into_iter().filter_map(|it| it.manager_status);
+                managers.find(|it| it.addr == node.addr && it.reachability() == Reachability::Reachable)
+            })
+            .await;
+        }
+    }
+    nodes[1].service("before").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_of_a_newer_release_is_not_called_damaged() {
+    let mut node = TestNode::start("one");
+    node.init().await;
+    node.stop().await.unwrap();
+    change_files(&node, |text| text.replace("\"version\": ", "\"version\": 9"));
+    node.run();
+    let error = eventually("the error", || async { Some(node.info().await.error).filter(|it| !it.is_empty()) }).await;
+    assert!(error.ends_with("install that release again") && !error.contains("--force"), "{error}");
+}

@@ -11,6 +11,7 @@ mod identity;
 mod log_throttle;
 mod managers;
 mod peers;
+mod refusal;
 mod server;
 mod tls;
 
@@ -25,6 +26,8 @@ pub(crate) use managers::Managers;
 pub use peers::channel_with;
 pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
 pub use peers::{Peers, channel_with_tls_config};
+pub use refusal::REFUSED_PREFIX;
+pub(crate) use refusal::refusal_reason;
 pub(crate) use server::{ConnectionLiveness, Peer, bind_node_listener, serve_grpc_over_tls};
 pub use tls::{Credentials, Tls, pinned_client};
 pub(crate) use tls::{bootstrap_client_config, external_client_config, is_signed_by, verify_pem_chain};
@@ -69,7 +72,7 @@ pub(crate) fn describe_status(status: &tonic::Status) -> String {
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
     /// The certificates and keys do not form a valid TLS configuration.
-    #[error("the node's certificate cannot be used; leave the swarm and join it again")]
+    #[error("the node's certificate cannot be used")]
     Credentials(#[source] rustls::Error),
     /// A PEM file that cannot be read.
     #[error("{what} is not valid PEM")]

@@ -9,13 +9,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::io::BufReader;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use super::refusal::explain_handshake_error;
 use super::tls::MANAGER_NAME;
 use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
 use crate::api::GetRootCaRequest;
@@ -221,5 +222,14 @@ async fn connect_tls(
     let stream = TcpStream::connect(target).await?;
     super::set_low_latency(&stream);
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await
+    let has_certificate = config.client_auth_cert_resolver.has_certs();
+    let connected = TlsConnector::from(config).connect(name, BufReader::with_capacity(at_once, stream)).await;
+    if !has_certificate {
+        return connected;
+    }
+    let mut stream = connected.map_err(explain_handshake_error)?;
+    // In TLS 1.3 the server judges our certificate after our handshake has ended, and HTTP/2 would report its alert as a
+    // closed connection. A server that accepts it sends its settings unasked.
+    stream.fill_buf().await.map_err(explain_handshake_error)?;
+    Ok(stream)
 }

@@ -303,3 +303,34 @@ fn the_orchestrator_works_again_after_a_write_error_in_the_raft_log() {
         (node.skep(&["service", "ps", "-q", "big"]).stdout.lines().count() == 40).then_some(()).ok_or_else(read_log)
     });
 }
+
+#[test]
+fn a_manager_from_before_a_root_rotation_is_not_advised_to_split_the_swarm() {
+    let lab = Lab::new(3).unwrap();
+    let (one, three) = (lab.node(1), lab.node(3));
+    swarm::form(&lab, 3);
+    let (state, copy) = (three.root.join("swarm"), three.root.join("swarm-copy"));
+    three.kill_agent();
+    assert!(Command::new("cp").arg("-a").args([&state, &copy]).status().unwrap().success());
+    three.start_agent().unwrap();
+    one.skep(&["swarm", "ca", "--rotate", "--quiet"]).ok();
+    wait_until(Duration::from_secs(60), "the managers to drop the old root", || {
+        let roots = |node: &Node| fs::read_to_string(node.root.join("swarm/certificates/root-ca.crt")).unwrap();
+        let counts = [one, lab.node(2)].map(|node| roots(node).matches("BEGIN CERTIFICATE").count());
+        if counts == [1, 1] { Ok(()) } else { Err(format!("{counts:?} roots")) }
+    });
+    three.kill_agent();
+    fs::remove_dir_all(&state).unwrap();
+    fs::rename(&copy, &state).unwrap();
+    three.start_agent().unwrap();
+
+    let cause = "trust different root certificates";
+    for command in [["node", "ls"], ["swarm", "leave"]] {
+        let output = three.skep(&command);
+        assert!(!output.stderr.contains("swarm recover"), "{}", output.stderr);
+        output.fails_saying(1, &[cause, "join it again"]);
+    }
+    let plan = three.skep(&["swarm", "recover", "--dry-run"]);
+    assert_eq!(plan.stdout.matches(" Refused ").count(), 2, "{}", plan.stdout);
+    plan.fails_saying(1, &[cause, "split the swarm"]);
+}

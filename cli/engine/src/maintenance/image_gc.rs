@@ -57,7 +57,8 @@ pub(crate) fn choose_candidates(
     now: Timestamp,
 ) -> Vec<Candidate> {
     images.retain(|Candidate { image, last_used }| {
-        Duration::try_from(now.duration_since(*last_used)).is_ok_and(|age| age >= min_age)
+        // A use that a wrong clock has dated in the future must not protect the image until then.
+        now.duration_since(*last_used).unsigned_abs() >= min_age
             && !in_containers.contains(&image.id.to_string())
             && !services.contains(image)
             && may_be_in_registry(image)
@@ -115,6 +116,7 @@ mod tests {
             candidate("oldest", &[], true, 10),
             candidate("young", &[], true, 41),
             candidate("from the future", &[], true, 500),
+            candidate("slightly ahead", &[], true, 110),
             candidate("container", &[], true, 0),
             candidate("by digest", &[], true, 0),
             candidate("by tag", &["app:latest"], true, 0),
@@ -134,6 +136,9 @@ mod tests {
         ]);
         let in_containers = BTreeSet::from([id("container").to_string()]);
         let chosen = choose_candidates(images, &in_containers, &services, Duration::from_secs(60), time(100));
-        assert_eq!(Vec::from_iter(chosen.iter().map(|candidate| candidate.image.id)), [id("oldest"), id("old")]);
+        assert_eq!(
+            Vec::from_iter(chosen.iter().map(|candidate| candidate.image.id)),
+            ["oldest", "old", "from the future"].map(id)
+        );
     }
 }

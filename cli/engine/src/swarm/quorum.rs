@@ -65,6 +65,13 @@ impl From<ManagerPosition> for Manager {
     }
 }
 
+impl Manager {
+    /// Why it does not talk to this node although it is running.
+    pub fn refusal(&self) -> Option<&str> {
+        self.silence.as_deref()?.strip_prefix(skep_cluster::transport::REFUSED_PREFIX)
+    }
+}
+
 impl Quorum {
     /// All managers, this node first.
     pub fn managers(&self) -> impl Iterator<Item = &Manager> {
@@ -114,7 +121,7 @@ impl Quorum {
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`] if a majority responds, or another manager is the leader, even if this node cannot reach
-    /// the rest.
+    /// the rest. Also if a manager refuses this node, because that one may be the leader.
     pub fn require_quorum_lost(&self) -> Result<()> {
         // This node takes some seconds to notice that it has lost its followers.
         let leader = self.others.iter().find(|manager| manager.leads);
@@ -123,10 +130,20 @@ impl Quorum {
             None if self.responding_count() >= self.majority_size() => {
                 format!("{} of {} managers answer", self.responding_count(), self.count())
             }
-            None => return Ok(()),
+            None => return self.require_no_refusal(),
         };
         Err(Error::conflict(format!(
             "the swarm has not lost its managers: {why}. Use --force to go on with this one alone all the same."
+        )))
+    }
+
+    fn require_no_refusal(&self) -> Result<()> {
+        let Some((name, reason)) = self.others.iter().find_map(|it| Some((&it.name, it.refusal()?))) else {
+            return Ok(());
+        };
+        Err(Error::conflict(format!(
+            "{name} is not lost, but the connection is not accepted: {reason}. A recovery could split the swarm in two. \
+             Run \"skep node ls\" on {name}, and use --force here only if that shows that the swarm does not work there."
         )))
     }
 

@@ -107,7 +107,10 @@ fn show_rotation_progress(screen: &mut StatusLines, told: &Rotation) {
     }
     if !told.missing.is_empty() {
         let names = told.missing.join(", ");
-        screen.set_line("waiting for", &format!("{names} (start them again, or remove them with \"skep node rm\")"));
+        screen.set_line(
+            "waiting for",
+            &format!("{names} (start them again, or remove those that are lost for good with \"skep node rm\")"),
+        );
     }
 }
 

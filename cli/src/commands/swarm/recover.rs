@@ -73,12 +73,13 @@ fn format_managers(quorum: &Quorum, now: Timestamp) -> String {
     let row = |manager: &Manager| {
         let own = if *manager == quorum.own { " *" } else { "" };
         let status = match &manager.silence {
+            Some(_) if manager.refusal().is_some() => "Refused",
             Some(_) => "Unreachable",
             None if manager.leads => "Leader",
             None => "Reachable",
         };
         let newest = manager.newest.as_ref().map(|entry| format_newest_raft_entry(entry, now)).unwrap_or_default();
-        let error = manager.silence.clone().unwrap_or_default();
+        let error = manager.refusal().or(manager.silence.as_deref()).unwrap_or_default().to_owned();
         vec![format!("{}{own}", manager.name), manager.address.clone(), status.to_owned(), newest, error]
     };
     let header = ["HOSTNAME", "ADDRESS", "MANAGER STATUS", "NEWEST ENTRY", "ERROR"].map(str::to_owned).to_vec();
@@ -100,7 +101,7 @@ fn format_recovery_warning(quorum: &Quorum) -> String {
          networks, secrets and join tokens are kept, and running containers are not touched\n  - changes known only \
          to other managers are lost\n  - the other managers lose their role: each must leave and rejoin, or those \
          that return would form a separate swarm\nIf the other managers are healthy and only {own} cannot reach \
-         them, repair the network instead."
+         them, repair the network instead. A manager that is locked, or whose agent is stopped, is unreachable too."
     );
     if let Some(newer) = quorum.more_up_to_date_manager() {
         let index = newer.newest.as_ref().map_or(0, |entry| entry.index);

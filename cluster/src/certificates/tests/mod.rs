@@ -2,6 +2,7 @@
 
 mod acme;
 mod bundles;
+mod clocks;
 mod fake;
 mod internal;
 mod rotation;
@@ -41,7 +42,10 @@ struct Fixture {
 impl Fixture {
     /// The proxy and ACME are on, and one service has routes for these hosts.
     async fn new(hosts: &[&str], tls: &str) -> Arc<Self> {
-        let clock: Arc<dyn Clock> = Arc::new(VirtualClock::new());
+        Self::with_clock(Arc::new(VirtualClock::new()), hosts, tls).await
+    }
+
+    async fn with_clock(clock: Arc<dyn Clock>, hosts: &[&str], tls: &str) -> Arc<Self> {
         let store = MemoryStore::new().with_clock(clock.clone());
         let mut cluster = Cluster { id: "cluster".into(), ..Cluster::default() };
         cluster.spec.proxy = Some(ProxySpec {

@@ -2,6 +2,8 @@
 //! use.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::ActiveNode;
 use crate::api::SessionMessage;
@@ -12,6 +14,9 @@ use crate::node::NodeError;
 use crate::store::Store;
 use crate::transport::ConnectionKind;
 
+/// How often to check that the certificate in use is still the right one, in milliseconds before scaling.
+const RECHECK_MS: u64 = 5000;
+
 impl ActiveNode {
     pub(super) async fn run_certificate_renewal(self: Arc<Self>) {
         let mut credentials = self.tls.watch_credentials();
@@ -19,28 +24,36 @@ impl ActiveNode {
         let mut at_once = false;
         loop {
             credentials.borrow_and_update();
-            let due = match self
+            let (valid_from, due) = match self
                 .files
                 .read_node_certificate_pem()
                 .map_err(|e| e.to_string())
                 .and_then(|pem| ca::certificate_validity_period(&pem).map_err(|e| e.to_string()))
             {
-                Ok(validity) => ca::choose_renewal_time(&validity, self.config.surroundings.chance.as_ref()),
+                Ok(validity) => {
+                    let expiry = validity.end.duration_since(UNIX_EPOCH).unwrap_or_default();
+                    self.health.set_certificate_expiry(skep_common::duration::nanoseconds(expiry));
+                    (validity.start, ca::choose_renewal_time(&validity, self.config.surroundings.chance.as_ref()))
+                }
                 Err(reason) => {
                     tracing::error!(reason, "the node's certificate cannot be read");
-                    self.clock().now() + self.config.timing.scaled_millis(60_000)
+                    (self.clock().now(), self.clock().now() + self.config.timing.scaled_millis(60_000))
                 }
             };
-            let due = if at_once { self.clock().now() } else { due };
+            let due = if at_once { UNIX_EPOCH } else { due };
             // Cancel safe: all arms only wait.
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = credentials.changed() => if changed.is_err() { return } else { continue },
                 () = self.fresh_certificate.notified() => at_once = true,
                 () = self.clock().sleep_until(due) => {}
+                () = self.wait_until_clock_is_before(valid_from) => {}
             }
             let renewed = match self.self_issue_certificate_if_invalid().await {
-                Ok(true) => continue,
+                Ok(true) => {
+                    self.publish_trust_status();
+                    continue;
+                }
                 Ok(false) => self.renew_certificate().await,
                 Err(error) => Err(error),
             };
@@ -57,8 +70,25 @@ impl ActiveNode {
         }
     }
 
+    /// A certificate that was signed while the clock was ahead becomes invalid when the clock is corrected.
+    async fn wait_until_clock_is_before(&self, time: SystemTime) {
+        loop {
+            self.clock().sleep(self.config.timing.scaled_millis(RECHECK_MS)).await;
+            if self.clock().now() < time {
+                return;
+            }
+        }
+    }
+
     /// Obtains and installs a new certificate with the role recorded by the leader.
     pub(super) async fn renew_certificate(&self) -> Result<(), NodeError> {
+        let result = self.request_and_install_certificate().await;
+        let error = result.as_ref().err().map(|error| format_error_chain(error));
+        self.health.set_renewal_error(error, self.clock().instant());
+        result
+    }
+
+    async fn request_and_install_certificate(&self) -> Result<(), NodeError> {
         let key = NodeKey::generate()?;
         let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await?;
         let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
@@ -83,8 +113,9 @@ impl ActiveNode {
         }
         let manager = self.manager.borrow().clone();
         let view = match manager {
-            Some(manager) => manager.raft().view(),
-            None => Arc::new(self.load_state_from_raft_files()?),
+            // A manager that has had no quorum since its start has applied nothing after its snapshot.
+            Some(manager) => manager.raft().uncommitted_view(),
+            None => self.load_state_from_raft_files()?,
         };
         let (key, chain) =
             ca::self_issue_certificate(&view, &self.identity().node_id, &self.external_ca_client(), now).await?;
@@ -145,8 +176,18 @@ impl ActiveNode {
     }
 
     fn reload_credentials(&self) -> Result<(), NodeError> {
-        self.tls.replace_credentials(self.files.load_tls_credentials(&self.config.surroundings.clock)?);
+        let loaded = self.files.load_tls_credentials(&self.config.surroundings.clock);
+        self.tls.replace_credentials(loaded.inspect_err(|_| self.has_stale_credentials.store(true, Ordering::SeqCst))?);
         self.peers.drop_all_connections();
+        Ok(())
+    }
+
+    /// Loads certificates that were saved but could not be read back. Their files look current, so nothing else would.
+    pub(super) fn reload_stale_credentials(&self) -> Result<(), NodeError> {
+        if self.has_stale_credentials.swap(false, Ordering::SeqCst) {
+            self.reload_credentials()?;
+            self.publish_trust_status();
+        }
         Ok(())
     }
 

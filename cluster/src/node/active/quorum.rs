@@ -7,6 +7,7 @@ use super::ActiveNode;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::{ManagerPeer, ManagerPosition, PositionRequest, PositionResponse};
 use crate::model::{Node, NodeRole};
+use crate::transport::{REFUSED_PREFIX, describe_status, refusal_reason};
 
 impl ActiveNode {
     /// Queries every manager's Raft log position, this one first. `None` if this node is a worker.
@@ -52,7 +53,10 @@ impl ActiveNode {
                 Ok(answer) => Ok(answer.into_inner()),
                 // An older release without this call: it is reachable, but gives no position.
                 Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
-                Err(status) => Err(crate::transport::describe_status(&status)),
+                Err(status) => Err(match refusal_reason(&status) {
+                    Some(reason) => format!("{REFUSED_PREFIX}{reason}"),
+                    None => describe_status(&status),
+                }),
             }
         };
         let answer = self.clock().timeout(self.config.timing.connect_timeout(), asking).await;

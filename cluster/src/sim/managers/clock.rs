@@ -31,7 +31,7 @@ impl VirtualClock {
     }
 
     /// Somebody sets the wall clock.
-    pub(super) fn set_ahead(&self, by_ns: i64) {
+    pub(crate) fn set_ahead(&self, by_ns: i64) {
         self.ahead.store(by_ns, Ordering::Relaxed);
     }
 }

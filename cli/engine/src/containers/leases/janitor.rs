@@ -211,13 +211,22 @@ async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -
     engine.try_release_leases(&[lease]).await
 }
 
+/// A marker from the future is dated anew. Its address would otherwise stay leased until the clock has caught up.
+fn marker_age(path: &Path, modified: SystemTime) -> Duration {
+    modified.elapsed().unwrap_or_else(|_| {
+        // The next scan tries again.
+        let _ = std::fs::File::open(path).and_then(|marker| marker.set_modified(jiff::Timestamp::now().into()));
+        Duration::ZERO
+    })
+}
+
 /// The state of each lease, except those whose container is still being created.
 fn scan_leases(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, LeaseState> {
     let fate = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let (container, network) = name.split_once('.').filter(|(id, _)| only.is_none_or(|only| only == *id))?;
         let lent = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
-        let age = lent.elapsed().unwrap_or_default();
+        let age = marker_age(&entry.path(), lent);
         let is_begun = only.is_some() || age > SCAN_INTERVAL;
         let fate = match runtime.record(container) {
             Ok((record, state)) => match find_swarm_endpoint(&record, network) {
@@ -259,6 +268,16 @@ fn scan_leases(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_marker_from_the_future_ages_from_now() -> std::io::Result<()> {
+        let (marker, future) =
+            (tempfile::NamedTempFile::new()?, SystemTime::from(jiff::Timestamp::now()) + Duration::from_hours(24));
+        marker.as_file().set_modified(future)?;
+        assert_eq!(marker_age(marker.path(), future), Duration::ZERO);
+        assert!(marker.as_file().metadata()?.modified()?.elapsed().is_ok());
+        Ok(())
+    }
 
     #[test]
     fn what_the_swarm_has_answered_is_no_news_to_it() {

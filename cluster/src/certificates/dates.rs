@@ -1,0 +1,41 @@
+//! Corrects the deadlines that a leader stored while its clock was ahead. A delay starts again in full, so a rate limit is
+//! still respected.
+
+use skep_common::duration::SECOND_NS;
+
+use super::bundle::renewal_time_ns;
+use crate::api::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
+use crate::store::{View, update};
+
+/// A smaller difference between two leaders' clocks is not worth a write.
+const TOLERANCE_NS: i64 = 60 * SECOND_NS;
+
+/// An update for each object that was last written in the future.
+pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<Item = StoreAction> {
+    let error_ns = move |meta: Option<Meta>| {
+        Some(meta?.updated_at_ns.saturating_sub(now_ns)).filter(|error_ns| *error_ns > TOLERANCE_NS)
+    };
+    let certificates = view.route_certificates().values().filter_map(move |record| {
+        let error_ns = error_ns(record.meta)?;
+        Some(update(RouteCertificate {
+            backoff: shift_backoff(record.backoff.as_ref(), error_ns),
+            check_renewal_at_ns: shift(record.check_renewal_at_ns, error_ns),
+            ordered_at_ns: record.ordered_at_ns.min(now_ns),
+            renew_at_ns: record.renew_at_ns.min(renewal_time_ns(record.valid_from_ns, record.expires_at_ns, now_ns)),
+            ..RouteCertificate::clone(record)
+        }))
+    });
+    let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
+    certificates.chain(accounts.filter_map(move |account| {
+        let backoff = shift_backoff(account.backoff.as_ref(), error_ns(account.meta)?);
+        Some(update(RouteAuthority { backoff, ..RouteAuthority::clone(account) }))
+    }))
+}
+
+fn shift_backoff(backoff: Option<&CertificateBackoff>, error_ns: i64) -> Option<CertificateBackoff> {
+    backoff.map(|it| CertificateBackoff { next_attempt_at_ns: shift(it.next_attempt_at_ns, error_ns), ..it.clone() })
+}
+
+fn shift(time_ns: i64, error_ns: i64) -> i64 {
+    time_ns.saturating_sub(error_ns).max(0)
+}

@@ -1,0 +1,55 @@
+//! Tells a peer that refuses this node from one that is absent. A refusal proves that the peer runs, so no advice may treat
+//! it as lost.
+
+use std::error::Error;
+use std::io;
+
+use rustls::{AlertDescription, CertificateError};
+use tonic::{Code, Status};
+
+/// Starts [`crate::api::ManagerPosition::silence`] if that manager runs, but one side does not accept the other.
+pub const REFUSED_PREFIX: &str = "refused: ";
+
+const OTHER_ROOT: &str = "the two nodes trust different root certificates";
+const WRONG_DATE: &str = "a certificate has expired or is not valid yet, so compare the clocks of both nodes";
+
+#[derive(Debug, thiserror::Error)]
+#[error("{cause} ({detail})")]
+struct CertificateRefusal {
+    cause: &'static str,
+    detail: rustls::Error,
+}
+
+/// Adds the cause to the error of a TLS handshake that failed because of either side's certificate.
+pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
+    let Some(detail) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()).cloned() else {
+        return error;
+    };
+    let cause = match &detail {
+        // All roots of skep have one name, so another root looks like a bad signature.
+        rustls::Error::AlertReceived(AlertDescription::DecryptError | AlertDescription::UnknownCA)
+        | rustls::Error::InvalidCertificate(CertificateError::BadSignature | CertificateError::UnknownIssuer) => {
+            OTHER_ROOT
+        }
+        rustls::Error::AlertReceived(AlertDescription::CertificateExpired)
+        | rustls::Error::InvalidCertificate(
+            CertificateError::Expired
+            | CertificateError::ExpiredContext { .. }
+            | CertificateError::NotValidYet
+            | CertificateError::NotValidYetContext { .. },
+        ) => WRONG_DATE,
+        rustls::Error::AlertReceived(_) | rustls::Error::InvalidCertificate(_) => "the TLS handshake was refused",
+        _ => return error,
+    };
+    io::Error::new(error.kind(), CertificateRefusal { cause, detail })
+}
+
+/// Why a running peer has refused a call, or was refused. `None` for all other failures.
+pub(crate) fn refusal_reason(status: &Status) -> Option<String> {
+    if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) {
+        return Some(status.message().to_owned());
+    }
+    std::iter::successors(status.source(), |cause| (*cause).source())
+        .find_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref::<CertificateRefusal>())
+        .map(ToString::to_string)
+}
