@@ -12,14 +12,12 @@ use prost::Message;
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
 use crate::catalog::replacement_identity;
 use crate::error::Error;
-use crate::model::{Task, TaskState};
+use crate::model::{Task, TaskReason, TaskState};
 
-/// Followed by a volume's name. Users neither set nor see the labels of a task.
+/// Followed by a volume's name. Users neither set nor see these labels.
 const LABEL_PREFIX: &str = "skep.data/";
 /// Large, so that an old copy does not catch up through local backups, each of which raises its generation by one.
 const GENERATION_STEP: u64 = 256;
-/// Every reason for which a task waits for its data names this command.
-const ACCEPT_COMMAND: &str = "skep volume accept-loss";
 
 /// An existing volume on a node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -109,12 +107,14 @@ pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String
 
 /// In backquotes.
 pub(crate) fn accept_command(volume: &str, host: &str) -> String {
-    format!("`{ACCEPT_COMMAND} {volume} --from {host}`")
+    format!("`skep volume accept-loss {volume} --from {host}`")
 }
 
 /// Whether the scheduler or the task's node keeps it from starting because of its data.
 pub(crate) fn waits_for_data(task: &Task) -> bool {
-    task.is_desired_to_run() && task.state() < TaskState::Running && task.status.err.contains(ACCEPT_COMMAND)
+    task.is_desired_to_run()
+        && task.state() < TaskState::Running
+        && task.error_reason() == Some(TaskReason::DataUnavailable)
 }
 
 /// What an assigned task expects, by volume. A volume without an entry may be created.

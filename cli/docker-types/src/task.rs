@@ -40,6 +40,14 @@ pub struct Task {
 }
 
 impl Task {
+    /// A skep extension: the label that says why a task waits or has failed.
+    pub const REASON_LABEL: &str = "skep.reason";
+
+    /// Why it waits or has failed, such as `out-of-memory`.
+    pub fn reason(&self) -> Option<&str> {
+        self.labels.as_ref()?.get(Self::REASON_LABEL).map(String::as_str)
+    }
+
     /// The task's name: `web.1`, or `web.NODE` in a global service.
     pub fn name_in(&self, service: &str) -> String {
         match self.slot.unwrap_or_default() {

@@ -54,6 +54,7 @@ pub mod swarm_volumes;
 pub mod time;
 pub mod uninstall;
 pub mod usage;
+pub mod usage_history;
 pub mod volume_data;
 pub mod volumes;
 

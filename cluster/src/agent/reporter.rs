@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::model::{TaskId, TaskState, TaskStatus};
+use crate::model::{TaskId, TaskReport, TaskState};
 
 /// Statuses on their way to the leader.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Reporter {
 
 #[derive(Debug)]
 struct Entry {
-    status: TaskStatus,
+    report: TaskReport,
     taken: bool,
 }
 
@@ -28,8 +28,8 @@ impl Reporter {
     }
 
     /// A task has a new status.
-    pub(super) fn queue_task_status(&self, task_id: &TaskId, status: TaskStatus) {
-        self.with_locked_statuses(|tasks| tasks.insert(task_id.clone(), Entry { status, taken: false }));
+    pub(super) fn queue_task_status(&self, task_id: &TaskId, report: TaskReport) {
+        self.with_locked_statuses(|tasks| tasks.insert(task_id.clone(), Entry { report, taken: false }));
         self.arrived.notify_one();
     }
 
@@ -45,26 +45,28 @@ impl Reporter {
     }
 
     /// The statuses that the leader has not acknowledged yet.
-    pub(super) fn unacknowledged_statuses(&self) -> Vec<(TaskId, TaskStatus)> {
+    pub(super) fn unacknowledged_statuses(&self) -> Vec<(TaskId, TaskReport)> {
         self.with_locked_statuses(|tasks| {
             let waiting = tasks.iter().filter(|(_, entry)| !entry.taken);
-            waiting.map(|(id, entry)| (id.clone(), entry.status.clone())).collect()
+            waiting.map(|(id, entry)| (id.clone(), entry.report.clone())).collect()
         })
     }
 
     /// Waits until no task is starting. Until then, more statuses will follow soon.
     pub(super) async fn wait_until_none_starting(&self) {
-        while self.with_locked_statuses(|tasks| tasks.values().any(|entry| entry.status.state == TaskState::Starting)) {
+        while self
+            .with_locked_statuses(|tasks| tasks.values().any(|entry| entry.report.status.state == TaskState::Starting))
+        {
             self.arrived.notified().await;
         }
     }
 
     /// Marks these statuses as acknowledged by the leader.
-    pub(super) fn mark_acknowledged(&self, reports: &[(TaskId, TaskStatus)]) {
+    pub(super) fn mark_acknowledged(&self, reports: &[(TaskId, TaskReport)]) {
         self.with_locked_statuses(|tasks| {
-            for (id, status) in reports {
+            for (id, report) in reports {
                 if let Some(entry) = tasks.get_mut(id) {
-                    entry.taken |= entry.status == *status;
+                    entry.taken |= entry.report == *report;
                 }
             }
         });
@@ -88,10 +90,11 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+    use crate::model::TaskStatus;
 
     #[test]
     fn what_changed_while_it_was_sent_is_sent_again() {
-        let status = |state: TaskState| TaskStatus { state, ..TaskStatus::default() };
+        let status = |state: TaskState| TaskReport::from(TaskStatus { state, ..TaskStatus::default() });
         let reporter = Reporter::default();
         reporter.queue_task_status(&"a".into(), status(TaskState::Starting));
         reporter.queue_task_status(&"b".into(), status(TaskState::Running));
@@ -106,8 +109,9 @@ mod tests {
     #[test]
     fn news_is_collected_until_the_last_start_has_ended() {
         let reporter = Reporter::default();
-        let report =
-            |task: &str, state| reporter.queue_task_status(&task.into(), TaskStatus { state, ..TaskStatus::default() });
+        let report = |task: &str, state| {
+            reporter.queue_task_status(&task.into(), TaskReport::from(TaskStatus { state, ..TaskStatus::default() }))
+        };
         report("a", TaskState::Starting);
         report("b", TaskState::Starting);
         report("held", TaskState::Ready);

@@ -23,7 +23,7 @@ use crate::api::{
     TellUsageRequest, UpdateTaskStatusRequest,
 };
 use crate::env::AgentEnv;
-use crate::model::{NodeDescription, TaskId, TaskStatus};
+use crate::model::{NodeDescription, TaskId, TaskReport};
 use crate::store::LEVEL;
 use crate::timing::usage_sample_intervals;
 use crate::transport::ConnectionKind;
@@ -104,6 +104,7 @@ async fn call_with_timeout_ms<T>(
     what: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
+    let call = crate::liveness::waiting("a response of the leader", call);
     match config.surroundings.clock.timeout(config.timing.scaled_millis(limit_ms), call).await {
         Ok(answer) => Ok(answer?.into_inner()),
         Err(_) => Err(SessionError::Timeout(what)),
@@ -130,7 +131,7 @@ async fn register_and_run_session(
     let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?)
         .max_decoding_message_size(MESSAGE_MAX);
     // A node that cannot describe itself is still a node.
-    let description = config.executor.describe(&config.data_path_addr).await.ok();
+    let description = crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
     let mut authority = config.authority.subscribe();
     let standing = authority.borrow_and_update().clone();
     let request = SessionRequest {
@@ -139,7 +140,7 @@ async fn register_and_run_session(
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
-        disk_trouble: publish_disk_error(config, worker.shared()),
+        disk_trouble: check_readiness(config, worker.shared()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
     let first =
@@ -192,10 +193,11 @@ async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
     stream.message().await?.ok_or(SessionError::Ended)
 }
 
-fn publish_disk_error(config: &AgentConfig, shared: &Shared) -> String {
-    let trouble = shared.disk.check_health(config.surroundings.clock.instant(), config.timing).unwrap_or_default();
-    config.disk_trouble.send_replace(trouble.clone());
-    trouble
+/// Why the node can start no task; empty if it can.
+fn check_readiness(config: &AgentConfig, shared: &Shared) -> String {
+    let now = config.surroundings.clock.instant();
+    config.health.set_disk_error(shared.disk.check_health(now, config.timing));
+    config.health.unready_reason(now)
 }
 
 async fn send_heartbeats(
@@ -208,11 +210,11 @@ async fn send_heartbeats(
     let clock = config.surroundings.clock.as_ref();
     let mut measured = Vec::new();
     loop {
-        let usage = meter.sample_task_usage(&measured).await;
+        let usage = crate::liveness::step("the tasks' resource usage", meter.sample_task_usage(&measured)).await;
         let reading = config.surroundings.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = reading.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let disk_trouble = publish_disk_error(config, shared);
+        let disk_trouble = check_readiness(config, shared);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
         let request = HeartbeatRequest {
             session_id,
@@ -222,6 +224,7 @@ async fn send_heartbeats(
             busy_quarters,
             disk_trouble,
             restart_pending,
+            health: Some(config.health.report(&config.surroundings)),
         };
         let sent = shared.lease.current_time();
         match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
@@ -278,7 +281,8 @@ pub(super) async fn announce_restart(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
     let told = async {
         let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);
-        let farewell = HeartbeatRequest { session_id, returns: true, ..HeartbeatRequest::default() };
+        let disk_trouble = config.health.unready_reason(config.surroundings.clock.instant());
+        let farewell = HeartbeatRequest { session_id, returns: true, disk_trouble, ..HeartbeatRequest::default() };
         client.heartbeat(farewell).await.map_err(SessionError::from)
     };
     // If the leader misses this, it marks the node down after the usual, shorter timeout.
@@ -339,8 +343,10 @@ async fn acknowledge_applied_assignments(
     std::future::pending().await
 }
 
-fn to_status_update((id, status): &(TaskId, TaskStatus)) -> TaskStatusUpdate {
-    TaskStatusUpdate { task_id: id.to_string(), status: Some(status.clone().into()) }
+fn to_status_update((id, report): &(TaskId, TaskReport)) -> TaskStatusUpdate {
+    let TaskReport { status, cause } = report.clone();
+    let (reason, volume) = cause.map(|cause| (cause.reason.name().to_owned(), cause.volume)).unwrap_or_default();
+    TaskStatusUpdate { task_id: id.to_string(), status: Some(status.into()), reason, volume }
 }
 
 /// Returns when another manager should relay the session. Never while a tunnel is open, so that clients attached to a
@@ -362,7 +368,7 @@ async fn wait_for_better_manager(
 async fn wait_for_description_change(config: &AgentConfig, registered: Option<NodeDescription>) -> SessionError {
     loop {
         config.surroundings.clock.sleep(DESCRIBE_INTERVAL).await;
-        match config.executor.describe(&config.data_path_addr).await {
+        match crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await {
             Ok(now) if Some(&now) != registered.as_ref() => return SessionError::Described,
             Ok(_) => {}
             Err(error) => {

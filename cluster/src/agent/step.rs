@@ -1,7 +1,9 @@
 //! The task state machine: a pure function from desired state, current state and observed container to the next action.
 
+use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
+
 use crate::executor::ContainerObservation;
-use crate::model::{ContainerStatus, PortStatus, Task, TaskState, TaskStatus};
+use crate::model::{ContainerStatus, PortStatus, Task, TaskReason, TaskState, TaskStatus};
 
 /// The next action for a task.
 #[derive(Debug, Clone, PartialEq)]
@@ -106,6 +108,19 @@ fn action_after_container_exit(task: &Task, observed: &ContainerObservation, now
         (Some(error), code) => (TaskState::Failed, "failed", format!("task: non-zero exit ({code}): {error}")),
     };
     advanced_task_status(task, observed, state, message, err, now_ns).map_or(Action::Wait, Action::Advance)
+}
+
+/// Why a container that was not asked to stop has failed.
+pub(super) fn exit_reason(observed: &ContainerObservation) -> TaskReason {
+    // The two constants are part of the format of a container's state, which shims of earlier releases write too.
+    match observed.error.as_deref() {
+        _ if !observed.exists => TaskReason::ContainerLost,
+        _ if observed.container.oom_killed => TaskReason::OutOfMemory,
+        Some(MACHINE_WENT_DOWN) => TaskReason::MachineDown,
+        Some(LEASE_EXPIRED) => TaskReason::LeaseExpired,
+        Some(_) if observed.healthy == Some(false) => TaskReason::Unhealthy,
+        _ => TaskReason::Exited,
+    }
 }
 
 /// The status advanced to a later state, with the observed container details; `None` if the state is not later.

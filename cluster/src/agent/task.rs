@@ -10,18 +10,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::field::Empty;
 
-/// Prefix of the reason why an in-place update failed, when secrets or configs are the cause.
-const FILES_ERROR_PREFIX: &str = "its files: ";
 use super::disk::WorkerStateDir;
 use super::drains::TaskDrainer;
 use super::lease::Lease;
 use super::network::DataPlaneStatus;
 use super::reporter::Reporter;
+use super::retry_limit::RetryLimit;
 use super::secrets::{MissingBlob, SecretCache};
-use super::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
+use super::step::{Action, advanced_task_status, decide_next_action, exit_reason, status_with_started_container};
 use crate::env::Clock;
 use crate::executor::{ContainerObservation, Controller, ExecutorError};
-use crate::model::{NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskState, TaskStatus, blob_references};
+use crate::model::{
+    NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskCause, TaskReason, TaskReport, TaskState, TaskStatus,
+    blob_references,
+};
 use crate::traces::{TRACED, traced};
 
 const RETRY_MIN: Duration = Duration::from_millis(500);
@@ -82,6 +84,7 @@ pub(super) struct TaskManager {
     /// The secret and config versions in the running container; `None` if unknown.
     given: Option<Vec<u64>>,
     retry: Duration,
+    retry_limit: RetryLimit,
     /// This agent started the task's container.
     was_started: bool,
     /// The container's updatable settings match the assignment.
@@ -116,6 +119,7 @@ impl TaskManager {
             blobs,
             given: None,
             retry: RETRY_MIN,
+            retry_limit: RetryLimit::default(),
             was_started: false,
             adjusted: false,
             adjusted_early: false,
@@ -128,7 +132,7 @@ impl TaskManager {
 
     /// Works until the task is no longer assigned and its container is gone.
     pub(super) async fn run_until_task_removed(mut self) {
-        self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
+        self.queue_report();
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
             match wanted {
@@ -143,7 +147,7 @@ impl TaskManager {
 
     /// Takes everything but the status from the assignment; of the two statuses, the later state wins.
     fn apply_assignment(&mut self, wanted: &Task) {
-        let own = self.task.status.clone();
+        let own = self.task.to_report();
         let differs = self.task.spec != wanted.spec || self.task.endpoint != wanted.endpoint;
         let changed = differs || self.task.desired_state != wanted.desired_state;
         self.adjusted &= !differs;
@@ -151,8 +155,8 @@ impl TaskManager {
             self.leased = None;
         }
         self.task = wanted.clone();
-        if own.state >= self.task.state() {
-            self.task.status = own;
+        if own.status.state >= self.task.state() {
+            self.task.set_status(own);
         }
         if changed {
             self.shared.disk.store_task(&self.task);
@@ -180,14 +184,18 @@ impl TaskManager {
         };
         let observed = match observed {
             Ok(observed) => observed,
-            Err(error) => return self.report_error_and_back_off("cannot inspect the container", &error).await,
+            Err(error) => {
+                return self
+                    .report_error_and_back_off(TaskReason::RuntimeError.into(), "cannot inspect the container", &error)
+                    .await;
+            }
         };
         if observed.exists && self.task.is_desired_to_run() && !self.adjusted {
             self.update_container().await;
         }
         if let Some(status) = status_with_started_container(&self.task, &observed) {
-            self.task.status = status.clone();
-            self.shared.reporter.queue_task_status(&self.task.id, status);
+            self.task.status = status;
+            self.queue_report();
         }
         let is_alone = self.task.desired_state == TaskState::Running
             && (self.is_let_go || self.remaining_lease_time() == Some(Duration::ZERO));
@@ -198,10 +206,13 @@ impl TaskManager {
         let action = decide_next_action(&wanted, &observed, self.are_task_networks_ready(), self.shared.clock.now_ns());
         match action {
             Action::Advance(mut status) => {
-                if is_alone {
+                let reason = if is_alone {
                     LEASE_EXPIRED_MESSAGE.clone_into(&mut status.err);
-                }
-                self.set_status(status);
+                    Some(TaskReason::LeaseExpired)
+                } else {
+                    (status.state == TaskState::Failed).then(|| exit_reason(&observed))
+                };
+                self.set_status(status, reason.map(TaskCause::from));
                 true
             }
             Action::Prepare => self.prepare_image_and_container(&observed).await,
@@ -223,14 +234,15 @@ impl TaskManager {
                     self.given = None;
                     self.forward_lease_to_shim().await;
                     self.report_error_and_back_off(
+                        TaskReason::FilesNotUpdated.into(),
                         "secrets and configs cannot be changed",
-                        &format!("{NOT_ADJUSTED}{FILES_ERROR_PREFIX}{error}"),
+                        &format!("{NOT_ADJUSTED}its files: {error}"),
                     )
                     .await
                 }
             },
             Action::Wait => self.wait_for_task_change(true).await,
-            Action::WaitNetwork => self.wait_for_task_networks().await,
+            Action::WaitNetwork => self.wait_for_task_networks(&observed).await,
             Action::Done => {
                 self.remove_never_started_container(&observed).await;
                 self.wait_for_task_change(false).await
@@ -267,7 +279,7 @@ impl TaskManager {
                 if self.task.status.single_since != self.task.single_since {
                     self.task.status.single_since = self.task.single_since;
                     self.shared.disk.store_task(&self.task);
-                    self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
+                    self.queue_report();
                 }
             }
             // A shim of an earlier release always rejects it, and is retried at every renewal.
@@ -305,37 +317,45 @@ impl TaskManager {
         match self.controller.adjust(&self.task).await {
             Ok(()) => {
                 self.adjusted = true;
-                if self.task.status.err.starts_with(NOT_ADJUSTED) {
-                    self.report_error(String::new());
+                if let Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated) = self.task.error_reason() {
+                    self.clear_error();
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot update the container in place");
-                self.report_error(format!("{NOT_ADJUSTED}{error}"));
+                self.report_error(TaskReason::SettingsNotUpdated.into(), format!("{NOT_ADJUSTED}{error}"));
             }
         }
     }
 
     /// Advances the task to a later state, with the observed container details.
-    fn advance_task_state(&mut self, seen: &ContainerObservation, state: TaskState, message: &str, err: String) {
+    fn advance_task_state(
+        &mut self,
+        seen: &ContainerObservation,
+        state: TaskState,
+        message: &str,
+        error: Option<(TaskCause, String)>,
+    ) {
+        let (cause, err) = error.unzip();
+        let err = err.unwrap_or_default();
         if let Some(status) = advanced_task_status(&self.task, seen, state, message, err, self.shared.clock.now_ns()) {
-            self.set_status(status);
+            self.set_status(status, cause);
         }
     }
 
-    fn set_status(&mut self, status: TaskStatus) {
+    fn set_status(&mut self, status: TaskStatus, cause: Option<TaskCause>) {
         let state = status.state;
         tracing::info!(state = ?state, err = status.err, "task");
         if self.state() < TaskState::Running && matches!(state, TaskState::Rejected | TaskState::Failed) {
             self.shared.disk.request_free_space_probe();
         }
         self.retry = RETRY_MIN;
-        self.task.status = status.clone();
+        self.task.set_status(TaskReport { status, cause });
         // The states before are cheap to go through again, and its container shows whether it was started.
         if state > TaskState::Starting {
             self.shared.disk.store_task(&self.task);
         }
-        self.shared.reporter.queue_task_status(&self.task.id, status);
+        self.queue_report();
     }
 
     /// A pull can be slow, so it is cancelled if the task should no longer run.
@@ -348,12 +368,12 @@ impl TaskManager {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "prepare", error = Empty);
         let outcome = tokio::select! {
-            outcome = traced(span, controller.prepare(&registry_auth)) => outcome,
+            outcome = traced(span, crate::liveness::waiting("its image and container", controller.prepare(&registry_auth))) => outcome,
             unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
         };
         if outcome.is_ok() {
             let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-            self.advance_task_state(&seen, TaskState::Ready, "prepared", String::new());
+            self.advance_task_state(&seen, TaskState::Ready, "prepared", None);
             return true;
         }
         self.handle_executor_result(outcome, observed).await
@@ -368,7 +388,7 @@ impl TaskManager {
         };
         let lease = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
-        let outcome = traced(span, self.controller.start(&blobs, lease)).await;
+        let outcome = traced(span, crate::liveness::waiting("its container to start", self.controller.start(&blobs, lease))).await;
         if std::mem::replace(&mut self.was_started, true) {
             self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
         }
@@ -387,7 +407,7 @@ impl TaskManager {
                 outcome = &mut hooks => break outcome,
                 () = &mut patience, if !is_held_up => {
                     is_held_up = true;
-                    self.report_error(HOOKS_PENDING_MESSAGE.to_owned());
+                    self.report_error(TaskReason::HookRunning.into(), HOOKS_PENDING_MESSAGE.to_owned());
                 }
                 unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
                 () = self.shared.lease.wait_until_expired(), if has_lease => return true,
@@ -398,22 +418,25 @@ impl TaskManager {
             }
         };
         if is_held_up {
-            self.report_error(String::new());
+            self.clear_error();
         }
         match outcome {
             Ok(()) => true,
             Err(error) if error.is_retryable() => {
-                self.report_error_and_back_off("task operation failed; retrying", &error).await
+                self.report_error_and_back_off(TaskReason::HookFailed.into(), "task operation failed; retrying", &error)
+                    .await
             }
             // If the container has exited by itself, its exit status is reported instead.
             Err(_) if self.controller.observe().await.is_ok_and(|seen| !seen.running) => true,
-            Err(error) => self.stop_container_and_fail_task(observed, "starting", error.to_string()).await,
+            Err(error) => {
+                self.stop_container_and_fail_task(observed, "starting", TaskReason::HookFailed, error.to_string()).await
+            }
         }
     }
 
     /// Waits for a missing secret or config, which was assigned with the task and will arrive.
     async fn wait_for_secrets(&mut self, missing: &MissingBlob) -> bool {
-        self.report_error(missing.to_string());
+        self.report_error(TaskReason::SecretPending.into(), missing.to_string());
         tokio::select! {
             changed = self.wanted.changed() => changed.is_ok(),
             changed = self.blobs.changed() => changed.is_ok(),
@@ -438,14 +461,8 @@ impl TaskManager {
         if self.given.as_ref() != Some(&numbers) {
             self.controller.refresh(&blobs).await?;
             self.given = Some(numbers);
-            if self
-                .task
-                .status
-                .err
-                .strip_prefix(NOT_ADJUSTED)
-                .is_none_or(|reason| reason.starts_with(FILES_ERROR_PREFIX))
-            {
-                self.report_error(String::new());
+            if self.task.error_reason() != Some(TaskReason::SettingsNotUpdated) {
+                self.clear_error();
             }
         }
         Ok(())
@@ -457,30 +474,39 @@ impl TaskManager {
         outcome: Result<(), ExecutorError>,
         observed: &ContainerObservation,
     ) -> bool {
+        let cause = self.controller.take_failure_cause().unwrap_or_else(|| TaskReason::StartFailed.into());
         match outcome {
             Ok(()) => true,
-            Err(error) if error.is_retryable() => {
-                self.report_error_and_back_off("task operation failed; retrying", &error).await
+            Err(error) if error.is_retryable() && self.may_retry_start() => {
+                self.report_error_and_back_off(cause, "task operation failed; retrying", &error).await
             }
             Err(error) => {
-                let (state, message) = if self.state() < TaskState::Starting {
-                    (TaskState::Rejected, "preparing")
-                } else {
-                    (TaskState::Failed, "starting")
-                };
-                self.advance_task_state(observed, state, message, error.to_string());
+                self.fail_start(observed, cause, error.to_string());
                 true
             }
         }
     }
 
+    /// Counts a failed attempt to start the task.
+    fn may_retry_start(&mut self) -> bool {
+        !self.retry_limit.is_exceeded(&self.task, self.shared.clock.instant())
+    }
+
+    fn fail_start(&mut self, observed: &ContainerObservation, cause: TaskCause, error: String) {
+        let (state, message) = match self.state() < TaskState::Starting {
+            true => (TaskState::Rejected, "preparing"),
+            false => (TaskState::Failed, "starting"),
+        };
+        self.advance_task_state(observed, state, message, Some((cause, error)));
+    }
+
     /// Reports the error and waits with exponential backoff.
-    async fn report_error_and_back_off(&mut self, what: &str, error: &(impl Display + Sync)) -> bool {
+    async fn report_error_and_back_off(&mut self, cause: TaskCause, what: &str, error: &(impl Display + Sync)) -> bool {
         tracing::warn!(%error, what, "task");
         if self.state() < TaskState::Running {
             self.shared.disk.request_free_space_probe();
         }
-        self.report_error(error.to_string());
+        self.report_error(cause, error.to_string());
         let pause = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
         let lease_left = self.remaining_lease_time().filter(|left| !left.is_zero());
@@ -493,11 +519,23 @@ impl TaskManager {
     }
 
     /// Reports why the task makes no progress.
-    fn report_error(&mut self, reason: String) {
-        if self.task.status.err != reason {
-            self.task.status.err = reason;
-            self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
+    fn report_error(&mut self, cause: TaskCause, text: String) {
+        self.set_error(Some(cause), text);
+    }
+
+    fn clear_error(&mut self) {
+        self.set_error(None, String::new());
+    }
+
+    fn set_error(&mut self, cause: Option<TaskCause>, err: String) {
+        if self.task.status.err != err || self.task.error_cause() != cause {
+            self.task.set_status(TaskReport { status: TaskStatus { err, ..self.task.status.clone() }, cause });
+            self.queue_report();
         }
+    }
+
+    fn queue_report(&self) {
+        self.shared.reporter.queue_task_status(&self.task.id, self.task.to_report());
     }
 
     async fn drain_and_stop_container(&mut self, drain: bool) -> bool {
@@ -509,13 +547,20 @@ impl TaskManager {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
                 true
             }
-            Err(error) => self.report_error_and_back_off("cannot stop the container; retrying", &error).await,
+            Err(error) => {
+                self.report_error_and_back_off(
+                    TaskReason::RuntimeError.into(),
+                    "cannot stop the container; retrying",
+                    &error,
+                )
+                .await
+            }
         }
     }
 
     async fn shut_down_container(&self) -> Result<(), ExecutorError> {
         let span = tracing::info_span!(target: TRACED, "stop", error = Empty);
-        self.run_while_forwarding_lease(traced(span, self.controller.shutdown())).await
+        self.run_while_forwarding_lease(traced(span, crate::liveness::waiting("its container to stop", self.controller.shutdown()))).await
     }
 
     fn has_overlay_address(&self) -> bool {
@@ -536,6 +581,7 @@ impl TaskManager {
         self.stop_container_and_fail_task(
             observed,
             "unhealthy",
+            TaskReason::Unhealthy,
             format!("task: unhealthy container{separator}{}", observed.health_output),
         )
         .await
@@ -546,13 +592,20 @@ impl TaskManager {
         &mut self,
         observed: &ContainerObservation,
         message: &str,
+        reason: TaskReason,
         err: String,
     ) -> bool {
         if let Err(error) = self.shut_down_container().await {
-            return self.report_error_and_back_off("cannot stop the container; retrying", &error).await;
+            return self
+                .report_error_and_back_off(
+                    TaskReason::RuntimeError.into(),
+                    "cannot stop the container; retrying",
+                    &error,
+                )
+                .await;
         }
         let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-        self.advance_task_state(&seen, TaskState::Failed, message, err);
+        self.advance_task_state(&seen, TaskState::Failed, message, Some((reason.into(), err)));
         true
     }
 
@@ -564,7 +617,7 @@ impl TaskManager {
         }
         self.task.status.draining = true;
         self.shared.disk.store_task(&self.task);
-        self.shared.reporter.queue_task_status(&self.task.id, self.task.status.clone());
+        self.queue_report();
         let told = self.shared.reporter.wait_until_acknowledged(&self.task.id);
         if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, told).await.is_err() {
             tracing::debug!("stopping the task before a manager has acknowledged that it drains");
@@ -611,7 +664,7 @@ impl TaskManager {
         }
     }
 
-    async fn wait_for_task_networks(&mut self) -> bool {
+    async fn wait_for_task_networks(&mut self, observed: &ContainerObservation) -> bool {
         let mut carried = self.shared.carried.clone();
         carried.mark_unchanged();
         if self.are_task_networks_ready() {
@@ -623,9 +676,14 @@ impl TaskManager {
             own.or(carried.trouble.as_ref()).cloned()
         };
         if let Some(reason) = trouble {
-            self.report_error(reason);
+            if !self.may_retry_start() {
+                self.fail_start(observed, TaskReason::NetworkUnavailable.into(), reason);
+                return true;
+            }
+            self.report_error(TaskReason::NetworkUnavailable.into(), reason);
         }
         tokio::select! {
+            () = self.shared.clock.sleep(POLL_INTERVAL) => true,
             changed = self.wanted.changed() => changed.is_ok(),
             changed = carried.changed() => changed.is_ok(),
         }

@@ -147,6 +147,8 @@ async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
     assert!(stopping.await);
     assert!(manager.run_step().await);
     assert_eq!((manager.state(), manager.task.status.err.as_str()), (TaskState::Shutdown, LEASE_EXPIRED_MESSAGE));
+    manager.apply_assignment(&Task { id: "one".into(), ..Task::default() });
+    assert_eq!(manager.task.to_report().cause, Some(TaskReason::LeaseExpired.into()), "an assignment keeps it");
 }
 
 #[tokio::test]
@@ -186,7 +188,7 @@ async fn a_hook_that_fails_ends_its_task_and_one_that_hangs_keeps_none() {
     let mut hanging = manager();
     let mut waiting = Box::pin(hanging.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    let said = || shared.reporter.unacknowledged_statuses()[0].1.err.clone();
+    let said = || shared.reporter.unacknowledged_statuses()[0].1.status.err.clone();
     assert_eq!(said(), "");
     hands.advance(POLL_INTERVAL);
     assert_eq!(((&mut waiting).now_or_never(), said()), (None, HOOKS_PENDING_MESSAGE.to_owned()));
@@ -241,6 +243,31 @@ async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
         assert_eq!(manager.run_step().now_or_never(), None);
         assert_eq!(*controller.exists.borrow(), stays, "{state:?}, started: {started}");
     }
+}
+
+#[tokio::test]
+async fn a_task_whose_network_never_comes_is_rejected_after_five_minutes() {
+    let (state, clock) = (tempfile::tempdir().unwrap(), ManualClock::starting_at(1_000_000_000_000));
+    let (mut shared, mut task) = alone(&clock, state.path(), i64::MAX);
+    let missing = [("app".into(), "its VXLAN ID is taken".to_owned())].into();
+    let data_plane = watch::Sender::new(DataPlaneStatus { missing, ..DataPlaneStatus::default() });
+    Arc::get_mut(&mut shared).unwrap().carried = data_plane.subscribe();
+    (task.spec.single, task.slot, task.status.state) = (false, 1, TaskState::Preparing);
+    task.networks = vec![NetworkAttachment { network_id: "app".into(), ..NetworkAttachment::default() }];
+    let controller = Slow::new();
+    for flag in [&controller.exists, &controller.started, &controller.running] {
+        flag.send_replace(false);
+    }
+    let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, desired, controller, shared);
+    for _ in 0..30 {
+        let mut waiting = Box::pin(manager.run_step());
+        assert_eq!((&mut waiting).now_or_never(), None);
+        clock.advance(POLL_INTERVAL);
+        assert_eq!(waiting.now_or_never(), Some(true));
+    }
+    assert_eq!(manager.run_step().now_or_never(), Some(true));
+    assert_eq!((manager.state(), &*manager.task.status.err), (TaskState::Rejected, "its VXLAN ID is taken"));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::addresses::AddressSpaces;
-use crate::model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS, Task, TaskState};
+use crate::model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS, Task, TaskReason, TaskState};
 use crate::reconciler::Decision;
 use crate::store::{View, ViewChanges, update};
 
@@ -90,9 +90,7 @@ fn report_missing_address(view: &View, node: &Node, network: &NetworkId, reason:
             && (TaskState::Assigned..TaskState::Running).contains(&task.state())
     };
     for task in view.tasks_of_node(&node.id).filter(waits).filter(|task| task.status.err != reason) {
-        let mut told = Task::clone(task);
-        told.status.err.clone_from(&reason);
-        decision.push_action(update(told));
+        decision.push_action(update(Task::clone(task).with_error(TaskReason::NoAddress, &reason)));
     }
 }
 

@@ -40,9 +40,10 @@ use crate::api::{
 };
 use crate::env::AgentEnv;
 use crate::model::{
-    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskStatus,
+    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskReport, TaskStatus,
     is_usable_data_path_address,
 };
+use crate::node_reports::NodeReports;
 use crate::store::Store;
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
@@ -87,6 +88,7 @@ struct Shared {
     reports: TaskStatusQueue,
     usages: usage::Usages,
     loads: usage::Loads,
+    node_reports: NodeReports,
     looks: UsageHub,
     /// The state distributed to nodes, at the newest computed version.
     tables: watch::Sender<Arc<Tables>>,
@@ -111,6 +113,7 @@ impl Dispatcher {
                 reports: TaskStatusQueue::default(),
                 usages: usage::Usages::default(),
                 loads: usage::Loads::default(),
+                node_reports: NodeReports::default(),
                 looks: UsageHub::default(),
                 tables: watch::Sender::default(),
                 complete_sets: Semaphore::new(feeds::FULL_SYNCS_MAX),
@@ -128,6 +131,11 @@ impl Dispatcher {
     /// Where task resource usage is published for watching clients.
     pub(crate) fn usage_watchers(&self) -> UsageHub {
         self.shared.looks.clone()
+    }
+
+    /// What the nodes report about their health.
+    pub(crate) fn node_reports(&self) -> NodeReports {
+        self.shared.node_reports.clone()
     }
 
     /// The nodes' CPU loads, in quarters of their CPUs.
@@ -226,7 +234,7 @@ impl Shared {
     async fn watch_heartbeats(&self) {
         let clock = self.surroundings.clock.as_ref();
         loop {
-            let next = self.expire_silent_nodes().await;
+            let next = crate::liveness::step("its check of the heartbeats", self.expire_silent_nodes()).await;
             clock
                 .sleep(
                     next.map_or(TICK_INTERVAL, |at| at.saturating_duration_since(clock.instant()).min(TICK_INTERVAL)),
@@ -245,6 +253,7 @@ impl Shared {
         if !expired.given_up.is_empty() {
             self.mark_nodes_down(&expired.given_up).await;
         }
+        self.node_reports.retain(|node| self.sessions.has_session(node));
         expired.next
     }
 
@@ -378,12 +387,12 @@ impl Shared {
     fn validate_task_status_reports(
         &self,
         node: &NodeId,
-        updates: impl Iterator<Item = (TaskId, Option<TaskStatus>)>,
-    ) -> Result<Vec<(TaskId, TaskStatus)>, Status> {
+        updates: impl Iterator<Item = (TaskId, Option<TaskReport>)>,
+    ) -> Result<Vec<(TaskId, TaskReport)>, Status> {
         let view = self.store.view();
         let mut reports = Vec::new();
         for (id, status) in updates {
-            let state = status.as_ref().map(|status| status.state);
+            let state = status.as_ref().map(|report| report.status.state);
             tracing::debug_span!("task", task.id = %id)
                 .in_scope(|| tracing::debug!(node.id = %node, ?state, "its node reports"));
             match view.tasks().get(&id) {
@@ -544,6 +553,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             busy_quarters,
             disk_trouble,
             restart_pending,
+            health,
         } = request.into_inner();
         let session = self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, returns, period)?;
         let store = self.shared.store.as_ref();
@@ -556,6 +566,9 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let view = store.view();
         self.shared.usages.record(&view, &caller.node_id, usage);
         self.shared.loads.record(&view, &caller.node_id, busy_quarters);
+        if !returns {
+            self.shared.node_reports.record(&caller.node_id, health, self.shared.surroundings.clock.now_ns());
+        }
         let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
         let message = match restart_pending && disk_trouble.is_empty() {
             true => Node::RESTART_PENDING.to_owned(),
@@ -593,7 +606,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.sessions.get(&caller.node_id, &request.session_id)?;
         let updates = request.updates.into_iter().map(|update| {
             let status = update.status.map(truncate_oversized_task_status);
-            (TaskId::from(update.task_id), status)
+            let cause = status::parse_cause(&update.reason, update.volume);
+            (TaskId::from(update.task_id), status.map(|status| TaskReport { status, cause }))
         });
         let reports = self.shared.validate_task_status_reports(&caller.node_id, updates)?;
         if !reports.is_empty() {

@@ -7,11 +7,13 @@ use tokio::sync::{Notify, oneshot};
 use tonic::Status;
 
 use crate::env::Clock;
-use crate::model::{Task, TaskId, TaskStatus};
+use crate::model::{Task, TaskCause, TaskId, TaskReason, TaskReport};
 use crate::store::{ProposeError, Store, View, batch_into_transactions, update};
 
 /// Most reports in one transaction.
 const BATCH: usize = 200;
+/// A volume is a directory, whose name cannot be longer.
+const VOLUME_NAME_BYTES_MAX: usize = 255;
 
 /// Reports that wait to be committed.
 #[derive(Debug, Default)]
@@ -23,27 +25,40 @@ pub(crate) struct TaskStatusQueue {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    newest: BTreeMap<TaskId, TaskStatus>,
+    newest: BTreeMap<TaskId, TaskReport>,
     answers: Vec<oneshot::Sender<Result<(), Status>>>,
 }
 
 /// The task with its node's report applied, or `None` if that changes nothing.
-pub(crate) fn apply_report(task: &Task, report: &TaskStatus, now_ns: i64) -> Option<Task> {
-    Some(Task { status: task.status.with_node_report(report, now_ns)?, ..task.clone() })
+pub(crate) fn apply_report(task: &Task, report: &TaskReport, now_ns: i64) -> Option<Task> {
+    // A leader that ran 0.2.0 has stored the error without its cause.
+    let is_same_error = !task.status.err.is_empty() && task.status.err == report.status.err;
+    let has_new_cause = is_same_error && report.cause.is_some() && report.cause != task.error_cause();
+    let status = task.status.with_node_report(&report.status, now_ns);
+    let status = status.or_else(|| has_new_cause.then(|| task.status.clone()))?;
+    let mut task = task.clone();
+    task.set_status(TaskReport { status, cause: report.cause.clone() });
+    Some(task)
+}
+
+/// The cause in a node's report, if it has one.
+pub(super) fn parse_cause(reason: &str, volume: String) -> Option<TaskCause> {
+    let volume = if volume.len() <= VOLUME_NAME_BYTES_MAX { volume } else { String::new() };
+    (!reason.is_empty()).then(|| TaskCause { reason: TaskReason::from_name(reason), volume })
 }
 
 impl TaskStatusQueue {
     /// Adds reports; the receiver learns when they are committed.
     pub(crate) fn enqueue_reports(
         &self,
-        reports: impl IntoIterator<Item = (TaskId, TaskStatus)>,
+        reports: impl IntoIterator<Item = (TaskId, TaskReport)>,
     ) -> oneshot::Receiver<Result<(), Status>> {
         let (sender, receiver) = oneshot::channel();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        for (task, status) in reports {
-            let newest = waiting.newest.entry(task).or_insert_with(|| status.clone());
-            if status.state >= newest.state {
-                *newest = status;
+        for (task, report) in reports {
+            let newest = waiting.newest.entry(task).or_insert_with(|| report.clone());
+            if report.status.state >= newest.status.state {
+                *newest = report;
             }
         }
         waiting.answers.push(sender);
@@ -67,14 +82,14 @@ impl TaskStatusQueue {
 async fn commit_task_statuses(
     store: &dyn Store,
     clock: &dyn Clock,
-    newest: BTreeMap<TaskId, TaskStatus>,
+    newest: BTreeMap<TaskId, TaskReport>,
 ) -> Result<(), Status> {
-    let newest: Vec<(TaskId, TaskStatus)> = newest.into_iter().collect();
+    let newest: Vec<(TaskId, TaskReport)> = newest.into_iter().collect();
     for chunk in newest.chunks(BATCH) {
         let mut settled = BTreeSet::new();
         let changes = |view: &View, settled: &BTreeSet<TaskId>| {
             let changed =
-                |(id, status): &(TaskId, TaskStatus)| apply_report(view.tasks().get(id)?, status, clock.now_ns());
+                |(id, status): &(TaskId, TaskReport)| apply_report(view.tasks().get(id)?, status, clock.now_ns());
             let wanted = chunk.iter().filter(|(id, _)| !settled.contains(id));
             wanted.filter_map(changed).collect::<Vec<_>>()
         };
@@ -103,7 +118,7 @@ async fn commit_task_statuses(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Cluster, ContainerHealth, ContainerStatus, TaskState};
+    use crate::model::{Cluster, ContainerHealth, ContainerStatus, TaskState, TaskStatus};
     use crate::store::TRANSACTION_BYTES_MAX;
     use crate::store::{MemoryStore, create};
 
@@ -123,8 +138,26 @@ mod tests {
         store.enforce_schema_level();
         let container = ContainerStatus { health: ContainerHealth::Healthy.into(), ..ContainerStatus::default() };
         let report = TaskStatus { container: Some(container), ..status(TaskState::Running) };
-        commit_task_statuses(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report)])).await.unwrap();
+        commit_task_statuses(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report.into())]))
+            .await
+            .unwrap();
         assert_eq!(store.view().tasks()["t"].state(), TaskState::Running);
+    }
+
+    #[test]
+    fn a_cause_that_an_old_leader_dropped_is_stored_once() {
+        let plain = TaskReport::from(TaskStatus { err: "denied".into(), ..status(TaskState::Rejected) });
+        let typed = TaskReport { cause: parse_cause("image-unavailable", String::new()), ..plain.clone() };
+        let stored = apply_report(&task(TaskState::Preparing), &plain, 1).unwrap();
+        assert_eq!(stored.reason(), Some(TaskReason::Unknown));
+        let stored = apply_report(&stored, &typed, 2).unwrap();
+        assert_eq!((stored.reason(), stored.applied_at_ns()), (Some(TaskReason::ImageUnavailable), 1));
+        assert_eq!([typed, plain].map(|report| apply_report(&stored, &report, 3)), [None, None]);
+    }
+
+    #[test]
+    fn a_cause_from_a_node_is_bounded() {
+        assert_eq!(parse_cause("of-a-later-release", "v".repeat(256)), Some(TaskReason::Unknown.into()));
     }
 
     #[tokio::test]
@@ -140,7 +173,7 @@ mod tests {
         commit_task_statuses(
             &store,
             &crate::env::SystemClock,
-            (0..8).map(|index| (format!("t{index}").into(), report.clone())).collect(),
+            (0..8).map(|index| (format!("t{index}").into(), report.clone().into())).collect(),
         )
         .await
         .unwrap();

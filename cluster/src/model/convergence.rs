@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_common::duration::SECOND_NS;
 
 use super::{
-    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, RestartCondition, Service, Task, TaskSlot, TaskState, is_dirty,
+    MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, RestartCondition, Service, Task, TaskReason, TaskSlot, TaskState,
+    is_dirty,
 };
 use crate::api::{ServiceCheck, ServiceOutcome};
 
@@ -119,7 +120,9 @@ impl<'a> ServiceTasks<'a> {
         }
         self.newest_per_slot().into_values().find_map(|task| {
             let (id, reason) = (&task.id, task.end_reason());
-            let cause = if let Some(reason) = reason.strip_prefix(NOT_ADJUSTED) {
+            let cause = if let Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated) = task.error_reason()
+            {
+                let reason = reason.trim_start_matches(NOT_ADJUSTED);
                 format!("task {id} still runs with its old settings: {reason}; change that, or roll it back")
             } else if task.state() != TaskState::Complete && self.is_finished_without_restart(task) {
                 format!("task {id} has failed, and its restart policy does not restart it: {reason}")

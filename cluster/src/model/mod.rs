@@ -26,6 +26,7 @@ mod service;
 pub(crate) mod subnet;
 mod task;
 mod task_diff;
+mod task_reason;
 mod template;
 mod tunnel;
 mod update;
@@ -35,6 +36,8 @@ pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
 pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};
 pub use self::task_diff::{NOT_ADJUSTED, is_dirty, within_new_limit};
 pub(crate) use self::task_diff::{is_on_ingress_network, ports_match, requires_replacement, updated_in_place};
+pub(crate) use self::task_reason::TaskReport;
+pub use self::task_reason::{TaskCause, TaskReason};
 pub use crate::api::{
     AcmeChallenge, Annotations, AssignedBlob, Balance, BlobKind, BlobReference, ContainerHealth, ContainerSpec,
     ContainerStatus, Dependency, DependencyCondition, Device, HealthCheck, Hook, JobStatus, ListenedPort, Mount,

@@ -1,6 +1,5 @@
 //! The task object: its spec, its slot, and its status transitions.
 
-use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::SECOND_NS;
@@ -8,7 +7,7 @@ use skep_common::duration::SECOND_NS;
 use super::service::host_ports;
 use super::{
     Annotations, ContainerSpec, ContainerStatus, Endpoint, LogDriver, Meta, Mount, NetworkId, NodeId, Placement,
-    PortConfig, PortProtocol, Resources, RestartCondition, ServiceId, TaskId, TaskState,
+    PortConfig, PortProtocol, Resources, RestartCondition, ServiceId, TaskId, TaskReason, TaskState,
 };
 use crate::api::MountType;
 
@@ -401,7 +400,7 @@ impl Task {
     /// Whether skep or the host ended the task, so that its exit says nothing about the workload.
     pub(crate) fn was_ended_by_platform(&self) -> bool {
         matches!(self.state(), TaskState::Shutdown | TaskState::Orphaned)
-            || [MACHINE_WENT_DOWN, LEASE_EXPIRED].iter().any(|reason| self.status.err.ends_with(reason))
+            || matches!(self.error_reason(), Some(TaskReason::MachineDown | TaskReason::LeaseExpired))
     }
 
     /// Whether its reservation on its node is kept for the next task in its slot.
@@ -451,7 +450,7 @@ impl Task {
     }
 
     /// The fields that matter to its node. Changes to the node's own status reports, the object version and the waiting
-    /// reasons need not be sent. Nothing is copied, since this runs for every task report.
+    /// reasons need not be sent. No text is copied, since this runs for every task report.
     pub(crate) fn assignment_fields(&self) -> impl PartialEq + '_ {
         let Self {
             status: _,
@@ -482,8 +481,8 @@ impl Task {
             default_log_driver,
         } = self;
         (
-            (id, spec, spec_version, annotations, service_annotations, networks, endpoint),
-            (assigned_resources, default_log_driver),
+            (id, spec, spec_version, &annotations.name, service_annotations, networks, endpoint),
+            (assigned_resources, default_log_driver, self.labels_without_reasons()),
             (service_id, slot, node_id, preferred_node, made_at_version, job_iteration),
             (desired_state, restarts_ns, not_before_ns, waiting_since_ns, failures, single_since),
         )
@@ -491,7 +490,10 @@ impl Task {
 
     /// The task advanced to the given state; `None` unless that state is later.
     pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
-        Some(Self { status: self.status.with_later_state(state, message, now_ns)?, ..self.clone() })
+        let status = self.status.with_later_state(state, message, now_ns)?;
+        let mut task = self.clone();
+        task.set_status(status.into());
+        Some(task)
     }
 }
 

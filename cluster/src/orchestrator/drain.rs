@@ -9,7 +9,7 @@ use super::slots::Slot;
 use super::task::create_task_action;
 use super::{Context, shutdown_task_action};
 use crate::api::StoreAction;
-use crate::model::{Node, NodeAvailability, Service, Task, TaskState, constraints};
+use crate::model::{Node, NodeAvailability, Service, Task, TaskReason, TaskState, constraints};
 use crate::reconciler::IdSource;
 use crate::store::update;
 
@@ -115,7 +115,11 @@ pub(super) fn move_off_drained_node(
     }
     if task.spec.requires_stop_before_replacement() {
         if !budget.try_reserve_task_stop() {
-            return set_stay_reason(task, if budget.allows_stops { "" } else { STAYS_NO_OVERLAP });
+            return set_stay_reason(
+                task,
+                TaskReason::DrainBlocked,
+                if budget.allows_stops { "" } else { STAYS_NO_OVERLAP },
+            );
         }
         return vec![
             shutdown_task_action(task, context.now_ns),
@@ -136,7 +140,7 @@ pub(super) fn move_off_drained_node(
         .filter(|tried| !service.is_rollout_paused_or_canary() || is_old(tried) == is_old(task))
         .unwrap_or(task);
     if !restart_policy_allows_restart(before) {
-        return set_stay_reason(task, STAYS_REPLACEMENTS_FAILED);
+        return set_stay_reason(task, TaskReason::DrainBlocked, STAYS_REPLACEMENTS_FAILED);
     }
     if !budget.try_reserve_task_move() {
         return Vec::new();
@@ -156,18 +160,19 @@ pub(super) fn report_address_shortage(
     older: &[&Task],
 ) -> Option<Vec<StoreAction>> {
     let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
-    let concerned = older
-        .iter()
-        .filter(|task| (waits || task.waits_out == STAYS_NO_ADDRESS) && is_moving_off_drained_node(context, task));
-    let unit: Vec<_> =
-        concerned.flat_map(|task| set_stay_reason(task, if waits { STAYS_NO_ADDRESS } else { "" })).collect();
+    let concerned = older.iter().filter(|task| {
+        (waits || task.waits_out_reason() == Some(TaskReason::NoAddress)) && is_moving_off_drained_node(context, task)
+    });
+    let unit: Vec<_> = concerned
+        .flat_map(|task| set_stay_reason(task, TaskReason::NoAddress, if waits { STAYS_NO_ADDRESS } else { "" }))
+        .collect();
     (!unit.is_empty()).then_some(unit)
 }
 
 /// Sets or clears the reason why a running task is still on its node.
-pub(super) fn set_stay_reason(task: &Task, reason: &str) -> Vec<StoreAction> {
-    let differs = task.waits_out != reason;
-    differs.then(|| update(Task { waits_out: reason.to_owned(), ..task.clone() })).into_iter().collect()
+pub(super) fn set_stay_reason(task: &Task, reason: TaskReason, text: &str) -> Vec<StoreAction> {
+    let differs = task.waits_out != text;
+    differs.then(|| update(task.clone().with_waits_out(reason, text))).into_iter().collect()
 }
 
 fn try_decrement(left: &mut usize) -> bool {

@@ -9,8 +9,8 @@ use super::conditions::{
 use super::{Context, update};
 use crate::api::StoreAction;
 use crate::model::{
-    Dependency, Mode, Phase, Service, Task, TaskState, UPDATE_IN_PROGRESS, UpdateFailureAction, UpdateState,
-    UpdateStatus,
+    Dependency, Mode, Phase, Service, Task, TaskReason, TaskState, UPDATE_IN_PROGRESS, UpdateFailureAction,
+    UpdateState, UpdateStatus,
 };
 use crate::store::{AdmissionState, View, WAITS_FOR_SERVICE};
 
@@ -23,7 +23,7 @@ pub(super) struct StartOrder {
     /// The stand-in from which tasks are created while the service's spec is withheld.
     pub stand_in: Option<Service>,
     /// Why new tasks are held.
-    pub hold_reason: Option<String>,
+    pub hold_reason: Option<(TaskReason, String)>,
     /// The action that records the spec's admission.
     pub admission: Option<StoreAction>,
     /// The service with a new update status.
@@ -84,7 +84,7 @@ impl StartOrder {
     /// Makes a new task wait if its service has an unmet dependency.
     pub(super) fn hold_task_for_dependencies(&self, task: Task) -> Task {
         match &self.hold_reason {
-            Some(reason) => Task { waits_for: reason.clone(), desired_state: TaskState::Ready, ..task },
+            Some((reason, text)) => Task { desired_state: TaskState::Ready, ..task }.with_waits_for(*reason, text),
             None => task,
         }
     }
@@ -116,7 +116,7 @@ fn is_scaled_to_zero(view: &View, service: &Service) -> bool {
 
 /// A scheduled run and a scale-up from zero replace no task, so they keep the start order even with an admitted spec.
 /// They do not wait for one-time jobs, whose current run may belong to a later version.
-fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<String> {
+fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<(TaskReason, String)> {
     let is_scaled_up = || {
         service.phase() == Phase::Idle
             && is_scaled_to_zero(view, service)
@@ -129,11 +129,11 @@ fn fresh_start_hold_reason(view: &View, service: &Service) -> Option<String> {
     service.spec.after.iter().filter(is_awaited).find_map(|it| to_hold_reason(check_dependency(view, it, ANY_VERSION)))
 }
 
-fn to_hold_reason(condition: Condition) -> Option<String> {
+fn to_hold_reason(condition: Condition) -> Option<(TaskReason, String)> {
     match condition {
         Condition::Met => None,
-        Condition::Waiting(reason) => Some(reason),
-        Condition::Failed(cause) => Some(format!("{CANNOT_START}{cause}")),
+        Condition::Waiting(text) => Some((TaskReason::DependencyPending, text)),
+        Condition::Failed(cause) => Some((TaskReason::DependencyFailed, format!("{CANNOT_START}{cause}"))),
     }
 }
 
@@ -174,7 +174,8 @@ fn inherited_failure<'a>(view: &'a View, dependency: &'a Service) -> Option<&'a 
     let tasks = view.tasks_of_service(&dependency.id).filter(|task| task.is_desired_to_run());
     let mut current = tasks
         .filter(|task| task.job_iteration == dependency.job_iteration() && !view.is_task_outdated(dependency, task));
-    current.find_map(|task| task.waits_for.strip_prefix(CANNOT_START))
+    let held = current.find(|task| task.waits_for_reason() == Some(TaskReason::DependencyFailed))?;
+    Some(held.waits_for.trim_start_matches(CANNOT_START))
 }
 
 fn continues_later(service: &Service) -> bool {

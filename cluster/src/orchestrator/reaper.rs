@@ -144,7 +144,9 @@ fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mu
     let message = "task orphaned: its node left or has been down for a day";
     let mut orphan = task.with_later_state(TaskState::Orphaned, message, now_ns)?;
     // Why it did not run is worth knowing still.
-    orphan.status.err.clone_from(&task.status.err);
+    if let Some(reason) = task.error_reason() {
+        orphan = orphan.with_error(reason, &task.status.err);
+    }
     if task.slot == 0 && !view.nodes().contains_key(&task.node_id) {
         orphan.desired_state = TaskState::Remove;
     }

@@ -16,8 +16,8 @@ use super::update::is_update_deferred;
 use super::{Context, relocate, shutdown_task_action, volumes};
 use crate::api::StoreAction;
 use crate::model::{
-    Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskState, UpdateOrder, constraints,
-    updated_in_place,
+    Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskReason, TaskState, UpdateOrder,
+    constraints, updated_in_place,
 };
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
@@ -71,7 +71,10 @@ pub(crate) fn eviction_reason(context: &Context<'_>, task: &Task) -> Option<&'st
     if node.has_disk_error() && task.state() < TaskState::Running && restart_policy_allows_restart(task) {
         let service = context.view.services().get(&task.service_id);
         if service.is_some_and(|service| service.required_node_for_slot(&task.task_slot()).is_none()) {
-            return Some("its node cannot write");
+            return Some(match node.has_network_error() {
+                true => "its node cannot change its networks",
+                false => "its node cannot write",
+            });
         }
     }
     match node.spec.availability {
@@ -172,7 +175,7 @@ pub(super) fn reconcile_slot(
         return release_waiting_task(context, newest, given, decision).into_iter().collect();
     }
     let is_left_behind = is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest);
-    drain::set_stay_reason(newest, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
+    drain::set_stay_reason(newest, TaskReason::UpdateDeferred, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
 }
 
 /// Shuts down a slot's tasks when all are lost, and creates a replacement if the restart policy allows.
@@ -337,7 +340,9 @@ pub(super) fn new_replacement_task(
         task.desired_state = TaskState::Running;
     }
     // The replacement of a task that was never released waits too.
-    task.waits_for.clone_from(&old.waits_for);
+    if let Some(reason) = old.waits_for_reason() {
+        task = task.with_waits_for(reason, &old.waits_for);
+    }
     if !task.waits_for.is_empty() || task.spec.single {
         task.desired_state = TaskState::Ready;
     }
@@ -359,15 +364,15 @@ fn release_waiting_task(
     SlotInputs { stopping_ns, order, occupant, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
-    if let Some(reason) = order.hold_reason.as_deref().filter(|_| !task.waits_for.is_empty()) {
-        let waits_for = reason.to_owned();
-        return (waits_for != task.waits_for).then(|| update(Task { waits_for, ..task.clone() }));
+    if let Some((reason, text)) = order.hold_reason.as_ref().filter(|_| !task.waits_for.is_empty()) {
+        return (*text != task.waits_for).then(|| update(task.clone().with_waits_for(*reason, text)));
     }
     if let Some(Occupant { until_ns, reason }) = occupant {
         if *until_ns < i64::MAX {
             decision.schedule_wakeup(*until_ns);
         }
-        return (*reason != task.waits_out).then(|| update(Task { waits_out: reason.clone(), ..task.clone() }));
+        return (*reason != task.waits_out)
+            .then(|| update(task.clone().with_waits_out(TaskReason::PreviousTask, reason)));
     }
     let stopped_by = stopping_ns.map_or(0, |wait| task.waits_since_ns().saturating_add(wait));
     let due = task.not_before_ns.max(stopped_by);
@@ -378,6 +383,5 @@ fn release_waiting_task(
         return None;
     }
     let desired_state = TaskState::Running;
-    let (waits_for, waits_out) = (String::new(), String::new());
-    Some(update(Task { desired_state, waits_for, waits_out, waiting_since_ns: context.now_ns, ..task.clone() }))
+    Some(update(Task { desired_state, waiting_since_ns: context.now_ns, ..task.clone() }.without_waits()))
 }

@@ -9,9 +9,9 @@ use skep_common::duration::SECOND_NS;
 
 use crate::api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome};
 use crate::model::{
-    HISTORY_DEFAULT, Mode, Service, ServiceTasks, Task, TaskSlot, TaskState, UpdateState, updated_in_place,
+    HISTORY_DEFAULT, Mode, Service, ServiceTasks, Task, TaskReason, TaskSlot, TaskState, UpdateState, updated_in_place,
 };
-use crate::orchestrator::conditions::{CANNOT_START, Condition, check_dependency};
+use crate::orchestrator::conditions::{Condition, check_dependency};
 use crate::orchestrator::slots::task_may_still_run;
 use crate::store::{AdmissionState, View};
 
@@ -181,7 +181,7 @@ impl<'a> Judge<'a> {
 
     /// Whether the task is held by a dependency that has failed, and has not been retried since.
     fn has_failed_dependency(&self, task: &Task) -> bool {
-        task.waits_for.starts_with(CANNOT_START)
+        task.waits_for_reason() == Some(TaskReason::DependencyFailed)
             && self
                 .service
                 .spec
@@ -320,7 +320,7 @@ impl<'a> Judge<'a> {
             return Finding::new(ServiceOutcome::WaitingForDependency, &task.waits_for, None);
         }
         if task.state() < TaskState::Running && !error.is_empty() {
-            let is_working = self.waits_for_volume_operation(task);
+            let is_working = waits_for_volume_operation(self.view, task);
             return Finding::new(
                 if is_working { ServiceOutcome::Working } else { ServiceOutcome::Stalled },
                 error,
@@ -340,12 +340,6 @@ impl<'a> Judge<'a> {
             Some(last) => Finding::new(ServiceOutcome::Working, format!("a task has failed: {reason}"), Some(last)),
             None => Finding::new(ServiceOutcome::Working, describe_activity(task), Some(task)),
         }
-    }
-
-    fn waits_for_volume_operation(&self, task: &Task) -> bool {
-        self.view.operations().filter(|operation| operation.holds_tasks()).any(|operation| {
-            operation.nodes().any(|node| operation.has_any_volume(&task.volume_names(self.view.node(node))))
-        })
     }
 
     /// The exited tasks of the slot that had this task's spec, oldest first.
@@ -387,6 +381,12 @@ impl<'a> Judge<'a> {
         }
         is_over
     }
+}
+
+pub(crate) fn waits_for_volume_operation(view: &View, task: &Task) -> bool {
+    view.operations()
+        .filter(|operation| operation.holds_tasks())
+        .any(|operation| operation.nodes().any(|node| operation.has_any_volume(&task.volume_names(view.node(node)))))
 }
 
 fn describe_activity(task: &Task) -> &str {

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use skep_common::duration::SECOND_NS;
 
 use crate::data_guard;
-use crate::model::{NodeId, Service, ServiceId, Task, TaskSlot, TaskState};
+use crate::model::{NodeId, Service, ServiceId, Task, TaskReason, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, View, update};
 use existing_data::{SlotNodes, nodes_with_existing_data};
@@ -257,24 +257,25 @@ impl<'a> SchedulingPass<'a> {
         let Some(info) = node.and_then(|node| self.nodes.get_mut(node)) else {
             return set_pending_reason(
                 task,
+                TaskReason::NoSuitableNode,
                 "no suitable node (its node was removed)",
                 self.now_ns,
                 &mut self.decision,
             );
         };
-        if let Some(reason) = volumes::wait_reason(self.demands.view, task, &info.node) {
+        if let Some((reason, text)) = volumes::wait_reason(self.demands.view, task, &info.node) {
             // It can run nowhere else, so no other task may take its room meanwhile.
             if filter.reject_reason(info).is_none() {
                 info.account_for_task(task);
                 self.taken.insert(info.node.id.clone());
             }
-            set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
+            set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
         } else if filter.reject_reason(info).is_some() {
             let mut reason = explain_unschedulable(filter, [&*info]);
             if task.node_id.is_empty() && task.preferred_node.is_empty() {
                 reason = format!("its volumes are on {}: {reason}", info.node.hostname());
             }
-            set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
+            set_pending_reason(task, TaskReason::NoSuitableNode, &reason, self.now_ns, &mut self.decision);
         } else if let Some(assigned) = assign_task(self.demands.view, task, info, self.now_ns) {
             info.account_for_task(&assigned);
             self.taken.insert(info.node.id.clone());
@@ -294,12 +295,12 @@ impl<'a> SchedulingPass<'a> {
         for task in tasks {
             let Some(info) = queue.pop_eligible_node(self.nodes, filter) else {
                 let reason = reason.get_or_insert_with(|| explain_unschedulable(filter, self.nodes.values()));
-                set_pending_reason(task, reason, self.now_ns, &mut self.decision);
+                set_pending_reason(task, TaskReason::NoSuitableNode, reason, self.now_ns, &mut self.decision);
                 continue;
             };
-            if let Some(reason) = volumes::wait_reason(self.demands.view, task, &info.node) {
+            if let Some((reason, text)) = volumes::wait_reason(self.demands.view, task, &info.node) {
                 queue.record_placement(info);
-                set_pending_reason(task, &reason, self.now_ns, &mut self.decision);
+                set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
                 continue;
             }
             let Some(assigned) = assign_task(self.demands.view, task, info, self.now_ns) else { continue };
@@ -348,18 +349,17 @@ fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option
     })
 }
 
-fn set_pending_reason(task: &Task, reason: &str, now_ns: i64, decision: &mut Decision) {
-    if task.status.err == reason {
+fn set_pending_reason(task: &Task, reason: TaskReason, text: &str, now_ns: i64, decision: &mut Decision) {
+    let is_same_reason = task.error_reason() == Some(reason);
+    if is_same_reason && task.status.err == text {
         return;
     }
     let due = task.meta.updated_at_ns.saturating_add(REASON_REFRESH_INTERVAL_NS);
-    if now_ns < due && strip_reason_details(&task.status.err) == strip_reason_details(reason) {
+    if is_same_reason && now_ns < due && strip_reason_details(&task.status.err) == strip_reason_details(text) {
         decision.schedule_wakeup(due);
         return;
     }
-    let mut task = task.clone();
-    reason.clone_into(&mut task.status.err);
-    decision.push_action(update(task));
+    decision.push_action(update(task.clone().with_error(reason, text)));
 }
 
 #[cfg(test)]

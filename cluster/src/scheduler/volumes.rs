@@ -7,11 +7,11 @@ use super::nodes::{NodeInfo, collect_node_infos};
 use super::reasons::explain_unschedulable;
 use crate::api::{DataProblem, VolumeCopy, VolumeOperation};
 use crate::data_guard;
-use crate::model::{Node, NodeId, Task, TaskState};
+use crate::model::{Node, NodeId, Task, TaskReason, TaskState};
 use crate::store::{ServiceSlot, View};
 
 /// Why a task must not start on this node yet.
-pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<String> {
+pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(TaskReason, String)> {
     let names = Some(task.volume_names(Some(node))).filter(|names| !names.is_empty())?;
     let id = node.id.as_str();
     let blocks = |operation: &&VolumeOperation| {
@@ -22,10 +22,11 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<Strin
     };
     if let Some(operation) = view.operations().find(blocks) {
         let (kind, volumes) = (operation.kind_name(), operation.volumes.join(", "));
-        return Some(format!("waits for the {kind} of volume {volumes}: see `skep volume ps`"));
+        let text = format!("waits for the {kind} of volume {volumes}: see `skep volume ps`");
+        return Some((TaskReason::VolumeOperation, text));
     }
     if let Some(problem) = view.blocking_problem(task, node) {
-        return Some(problem);
+        return Some((TaskReason::DataUnavailable, problem));
     }
     let service = view.services().get(&task.service_id).filter(|service| service.guards_data())?;
     let is_pinned = service.node_holding_slot_volumes(task.slot).is_some();
@@ -50,9 +51,9 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<Strin
             })
         }
     });
-    unavailable.or_else(|| {
-        earlier_writer(view, task, node)
-            .map(|it| format!("waits until task {} has stopped writing to its volumes", it.name()))
+    unavailable.map(|text| (TaskReason::DataUnavailable, text)).or_else(|| {
+        let writer = earlier_writer(view, task, node)?.name();
+        Some((TaskReason::PreviousTask, format!("waits until task {writer} has stopped writing to its volumes")))
     })
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::World;
 use crate::api::{DataFinding, DataIdentity, DataProbeResult, VolumeStepResult};
 use crate::data_guard::{self, LocalData};
-use crate::model::{Cluster, Task, TaskState};
+use crate::model::{Cluster, Task, TaskCause, TaskReport, TaskState};
 use crate::store::{LEVEL, View, update};
 use crate::volumes::probes::{Probe, ProbePlanner};
 
@@ -39,7 +39,7 @@ impl Disks {
     }
 
     /// Checks and creates the volumes of a task whose container is about to be created or started. The error is why it waits.
-    pub(super) fn admit(&mut self, view: &View, task: &Task) -> Result<(), String> {
+    pub(super) fn admit(&mut self, view: &View, task: &Task) -> Result<(), Box<TaskReport>> {
         let starts = task.state() == TaskState::Ready && task.desired_state == TaskState::Running;
         if !(starts || task.state() == TaskState::Preparing && task.is_desired_to_run()) {
             return Ok(());
@@ -48,7 +48,8 @@ impl Disks {
             let (id, disk) = (self.new_id(), self.by_node.entry(task.node_id.to_string()).or_default());
             let problem = data_guard::inspect(&expected, disk.get_mut(&name).map(|volume| &mut volume.data), &id);
             if data_guard::blocks(expected.rule(), problem) {
-                return Err(data_guard::describe(problem, &name, view.node_name(&task.node_id)).unwrap());
+                let text = data_guard::describe(problem, &name, view.node_name(&task.node_id)).unwrap();
+                return Err(task.clone().with_error(TaskCause::data_unavailable(&name), &text).to_report().into());
             }
         }
         for name in task.volume_names(view.node_of(task)) {

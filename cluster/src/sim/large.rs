@@ -130,7 +130,7 @@ impl Large {
 
     /// The leader commits what is new of what nodes say of their tasks.
     fn report(&self, reports: impl IntoIterator<Item = (TaskId, TaskStatus)>) {
-        let committed = self.reports.enqueue_reports(reports);
+        let committed = self.reports.enqueue_reports(reports.into_iter().map(|(id, status)| (id, status.into())));
         let flushed = self.reports.commit_pending_reports(self.world.store.as_ref(), &self.world.clock).now_or_never();
         assert!(flushed.is_some(), "the store waits");
         assert!(matches!(committed.now_or_never(), Some(Ok(Ok(())))), "the reports are not committed");

@@ -180,7 +180,7 @@ impl Swarm {
             data_path_addr: format!("192.168.1.{}", id.trim_start_matches("node")),
             session: watch::Sender::new(None),
             trouble: watch::Sender::new(None),
-            disk_trouble: watch::Sender::default(),
+            health: crate::agent::HealthState::default(),
             authority: watch::Sender::default(),
             drain: Duration::from_millis(1),
             timing: Timing::default(),
@@ -421,7 +421,7 @@ async fn a_node_sees_and_reports_its_own_tasks_only() {
         }
     }
     let status = TaskStatus { state: TaskState::Failed.into(), ..TaskStatus::default() };
-    let updates = vec![TaskStatusUpdate { task_id: foreign.into(), status: Some(status) }];
+    let updates = vec![TaskStatusUpdate { task_id: foreign.into(), status: Some(status), ..Default::default() }];
     let refused = client.update_task_status(UpdateTaskStatusRequest { session_id, updates }).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     let guessed = HeartbeatRequest { session_id: "guessed".into(), ..HeartbeatRequest::default() };

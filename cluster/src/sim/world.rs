@@ -447,8 +447,8 @@ impl World {
                 false => self.single.remove(&task.id),
             };
             #[cfg(test)]
-            if let Some(err) = self.disks.as_mut().and_then(|disks| disks.admit(&view, task).err()) {
-                changed.extend(apply_report(task, &TaskStatus { err, ..task.status.clone() }, now));
+            if let Some(report) = self.disks.as_mut().and_then(|disks| disks.admit(&view, task).err()) {
+                changed.extend(apply_report(task, &report, now));
                 continue;
             }
             let mut known = Task::clone(task);
@@ -457,7 +457,7 @@ impl World {
             }
             let knows = TaskStatus { single_since: task.single_since, ..task.status.clone() };
             if let Some(status) = act(machine, known, now).or(Some(knows).filter(|knows| *knows != task.status)) {
-                changed.extend(apply_report(task, &status, now));
+                changed.extend(apply_report(task, &status.into(), now));
             }
         }
         for (_, machine) in self.machines.iter().filter(|(node, _)| !self.cut_off.contains(*node)) {

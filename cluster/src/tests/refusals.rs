@@ -279,7 +279,7 @@ async fn a_worker_speaks_for_its_own_tasks_only() {
     let session_id = session.message().await.unwrap().unwrap().session_id;
     let mut report = async |task: &Task| {
         let status = TaskStatus { state: TaskState::Failed.into(), ..TaskStatus::default() };
-        let update = TaskStatusUpdate { task_id: task.id.clone(), status: Some(status) };
+        let update = TaskStatusUpdate { task_id: task.id.clone(), status: Some(status), ..Default::default() };
         let request = UpdateTaskStatusRequest { session_id: session_id.clone(), updates: vec![update] };
         dispatcher.update_task_status(request).await.map(drop)
     };

@@ -4,7 +4,7 @@ use skep_common::duration::SECOND_NS;
 
 use super::requests::{plan_move, supports_volume_steps};
 use crate::api::{VolumeOperation, VolumeOperationKind, VolumePhase};
-use crate::model::{Node, NodeAvailability, Service, Task};
+use crate::model::{Node, NodeAvailability, Service, Task, TaskReason};
 use crate::reconciler::{Decision, IdSource};
 use crate::scheduler::nodes_for_slots;
 use crate::store::{View, create, update};
@@ -28,10 +28,10 @@ pub(super) fn move_off_drained_nodes(
             };
             match plan_drain_move(view, service, task.slot, home, now_ns, decision) {
                 Ok(operation) => return decision.push_action(create(VolumeOperation { id: ids(), ..operation })),
-                Err(reason) => {
-                    let waits_out = format!("stays on its drained node: {reason}");
+                Err((reason, text)) => {
+                    let waits_out = format!("stays on its drained node: {text}");
                     if task.is_running_as_desired() && task.node_id == home.id && task.waits_out != waits_out {
-                        decision.push_action(update(Task { waits_out, ..Task::clone(task) }));
+                        decision.push_action(update(Task::clone(task).with_waits_out(reason, &waits_out)));
                     }
                 }
             }
@@ -47,26 +47,28 @@ fn plan_drain_move(
     home: &Node,
     now_ns: i64,
     decision: &mut Decision,
-) -> Result<VolumeOperation, String> {
+) -> Result<VolumeOperation, (TaskReason, String)> {
+    let waiting = |text: String| (TaskReason::VolumeOperation, text);
+    let blocked = |text: String| (TaskReason::DrainBlocked, text);
     let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(home)), &home.id);
     let moves = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
     let own = || moves().filter(|operation| home.id == operation.source.as_str() && operation.has_any_volume(&names));
     if let Some(running) = own().find(|operation| !operation.has_ended()) {
-        return Err(format!("its volumes are being copied to {}", view.node_name(&running.destination)));
+        return Err(waiting(format!("its volumes are being copied to {}", view.node_name(&running.destination))));
     }
     let failure = own().max_by_key(|operation| operation.ended_ns).filter(|last| last.phase() == VolumePhase::Failed);
     if let Some(failure) = failure.filter(|failure| now_ns < failure.ended_ns.saturating_add(RETRY_DELAY_NS)) {
         decision.schedule_wakeup(failure.ended_ns.saturating_add(RETRY_DELAY_NS));
-        return Err(format!("the move of its volumes failed, and will be retried: {}", failure.error));
+        return Err(blocked(format!("the move of its volumes failed, and will be retried: {}", failure.error)));
     }
     if moves().any(|operation| !operation.has_ended() && operation.service == service.name()) {
-        return Err("another slot of the service is moving".to_owned());
+        return Err(waiting("another slot of the service is moving".to_owned()));
     }
     let is_candidate = |node: &Node| {
         supports_volume_steps(node) && names.iter().all(|name| view.volume_copy(name, &node.id).is_none())
     };
     let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &home.id), is_candidate, now_ns)
-        .map_err(|reason| format!("no node without a volume of the same name can run {reason}"))?;
+        .map_err(|reason| blocked(format!("no node without a volume of the same name can run {reason}")))?;
     // Prefer nodes on which this move has not failed, and then those to which less is moving.
     nodes.sort_by_cached_key(|node| {
         let goes_there = |operation: &&VolumeOperation| *node == operation.destination.as_str();
@@ -74,8 +76,11 @@ fn plan_drain_move(
             own().filter(goes_there).filter(|it| it.phase() == VolumePhase::Failed).map(|it| it.ended_ns).max();
         (last_failure_ns, moves().filter(goes_there).filter(|it| !it.has_ended()).count())
     });
-    let (to, name) =
-        nodes.first().and_then(|node| view.node(node)).zip(names.first()).ok_or("no node can take its volumes")?;
-    let operation = plan_move(view, name, &home.id, to, now_ns).map_err(|error| error.to_string())?;
+    let (to, name) = nodes
+        .first()
+        .and_then(|node| view.node(node))
+        .zip(names.first())
+        .ok_or_else(|| blocked("no node can take its volumes".to_owned()))?;
+    let operation = plan_move(view, name, &home.id, to, now_ns).map_err(|error| blocked(error.to_string()))?;
     Ok(VolumeOperation { is_for_drain: true, service: service.name().to_owned(), ..operation })
 }

@@ -4,7 +4,7 @@ use itertools::Itertools;
 
 use super::data::edit_record;
 use crate::api::{AcceptLossRequest, AcceptLossResponse, DataProblem, ObjectKind, StoreAction, VolumeCopy};
-use crate::data_guard::{accept_command, waits_for_data};
+use crate::data_guard::waits_for_data;
 use crate::error::Error;
 use crate::model::Node;
 use crate::store::{View, remove, update};
@@ -56,8 +56,9 @@ fn find_affected_copy<'a>(view: &'a View, request: &AcceptLossRequest) -> Result
     let is_affected = |copy: &&VolumeCopy| {
         // A task may report the problem before a probe does.
         let is_reported = || {
-            let command = accept_command(volume, &copy.hostname);
-            view.tasks_of_node(&copy.node_id).any(|task| waits_for_data(task) && task.status.err.contains(&command))
+            view.tasks_of_node(&copy.node_id)
+                .filter(|task| waits_for_data(task))
+                .any(|task| task.error_cause().is_some_and(|cause| cause.volume == *volume))
         };
         copy.is_unconfirmed
             || view.data_problem(copy).is_some()

@@ -152,7 +152,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "cli/engine",
         "time host ports filters mount release reconnect engine agent client convert advertised firewall blobs logins log_details volumes \
-         networks images streams containers volume_data usage info nodes services compose maintenance swarm_volumes proxy executor stacks swarm events migrate uninstall reexec",
+         networks images streams containers volume_data usage info nodes services compose maintenance+usage_history swarm_volumes proxy executor stacks swarm events migrate uninstall reexec",
     ),
 ];
 

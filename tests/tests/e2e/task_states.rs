@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use skep_tests::{Lab, swarm, wait_until};
 
+use crate::volume_moves::{skep, wait_output};
+
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
@@ -85,4 +87,38 @@ fn a_machine_that_joins_again_keeps_its_labels_and_volumes() {
     });
     manager.skep(&["node", "rm", &old]).ok();
     assert_eq!(swarm::running(manager, "db")[0].node, "node2");
+}
+
+#[test]
+fn tasks_have_the_reason_of_their_real_cause() {
+    let lab = Lab::new(1).unwrap().patient();
+    let node = lab.node(1);
+    swarm::init(node);
+    // Each service is named after its reason.
+    let services = [
+        ("exited", "busybox false"),
+        ("start-failed", "busybox /missing"),
+        ("image-unavailable", "--no-resolve-image busybox:missing"),
+        ("no-suitable-node", "--constraint node.labels.a==b busybox true"),
+        ("out-of-memory", "--limit-memory 16M busybox dd if=/dev/zero of=/dev/null bs=200M"),
+        ("unhealthy", "--init --health-cmd false --health-interval 200ms --health-retries 1 busybox sleep 1000"),
+        ("dependency-pending", "--after no-suitable-node busybox true"),
+    ];
+    for (name, arguments) in services {
+        skep(node, &format!("service create -d --restart-condition none --name {name} {arguments}")).ok();
+    }
+    for (name, _) in services {
+        wait_output(node, &format!("service ps --format {{{{.Reason}}}} {name}"), name);
+    }
+    let labels = |service: &str| {
+        let task = skep(node, &format!("service ps -q {service}")).ok();
+        node.skep(&["inspect", "--format", "{{json .Labels}}", &task]).ok()
+    };
+    node.kill_agent();
+    node.start_agent().unwrap();
+    swarm::wait_leader(&lab);
+    skep(node, "node update --label-add a=b node1").ok();
+    wait_output(node, "service ps no-suitable-node", "Complete");
+    assert_eq!(labels("no-suitable-node"), "{}");
+    assert_eq!(labels("start-failed"), r#"{"skep.reason":"start-failed"}"#);
 }

@@ -531,12 +531,14 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
         // Prometheus discovers no tasks at all if one has an invalid address.
         addresses: network.address.clone().unless_empty().map(|address| vec![address]),
     };
+    let model = ModelTask::from(task.clone());
+    let reason = model.reason().map(|it| (docker_task::Task::REASON_LABEL.to_owned(), it.name().to_owned()));
     docker_task::Task {
         id: task.id.clone(),
         version: docker::Version { index: meta.version },
         created_at: format_time(meta.created_at_ns),
         updated_at: format_time(meta.updated_at_ns),
-        labels: Some(BTreeMap::new()),
+        labels: Some(BTreeMap::from_iter(reason)),
         spec: to_docker_task_spec(&task.spec.clone().unwrap_or_default()),
         service_id: Some(task.service_id.clone()),
         slot: task.slot.unless_empty(),
@@ -552,7 +554,7 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
                 exit_code: container.exit_code,
             }),
             port_status: docker_task::PortStatus { ports: to_docker_ports(&bound.ports).unless_empty() },
-            next_start: ModelTask::from(task.clone()).crash_loop_until_ns().map(format_time),
+            next_start: model.crash_loop_until_ns().map(format_time),
             volume_warning: task.volume_warning.clone().unless_empty(),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },

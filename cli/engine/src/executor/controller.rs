@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 use skep_cluster::executor::{ContainerObservation, Controller, ExecutorError, OpenedTunnel, TunnelOpenError};
 use skep_cluster::model::{
     AssignedBlob, ContainerHealth, ContainerStatus, LogLine, LogOptions, PREDEFINED_NETWORKS, PortConfig, PublishMode,
-    Task, TunnelEnd, blob_references,
+    Task, TaskCause, TaskReason, TunnelEnd, blob_references,
 };
 use skep_cluster::one_off::is_one_off;
 use skep_common::sockets;
@@ -48,6 +48,7 @@ pub(super) struct TaskController {
     /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
     /// True once the container must not be created.
     removed: Arc<Mutex<bool>>,
+    failure_cause: Arc<Mutex<Option<TaskCause>>>,
 }
 
 /// The process of the container's shim.
@@ -61,7 +62,20 @@ struct Shim {
 
 impl TaskController {
     pub(super) fn new(machine: Arc<ExecutorState>, task: Arc<Task>) -> Self {
-        Self { machine, task, watched: tokio::sync::Mutex::default(), shim: Arc::default(), removed: Arc::default() }
+        Self {
+            machine,
+            task,
+            watched: tokio::sync::Mutex::default(),
+            shim: Arc::default(),
+            removed: Arc::default(),
+            failure_cause: Arc::default(),
+        }
+    }
+
+    /// Returns a function that stores the cause for [`Controller::take_failure_cause`].
+    fn cause_setter(&self) -> impl Fn(TaskCause) + Send + Sync + use<> {
+        let stored = Arc::clone(&self.failure_cause);
+        move |cause| *stored.lock().unwrap_or_else(PoisonError::into_inner) = Some(cause)
     }
 
     /// Runs blocking work, passing it the runtime and the container's ID, if any.
@@ -151,8 +165,11 @@ impl Controller for TaskController {
         if self.container_id().await?.is_some() {
             return Ok(());
         }
-        ensure_task_images(&self.machine, &self.task, registry_auth).await?;
-        self.wait_for_networks().await?;
+        let set_cause = self.cause_setter();
+        ensure_task_images(&self.machine, &self.task, registry_auth)
+            .await
+            .inspect_err(|_| set_cause(TaskReason::ImageUnavailable.into()))?;
+        self.wait_for_networks().await.inspect_err(|_| set_cause(TaskReason::NetworkUnavailable.into()))?;
         let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
         let create = move || {
             let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -162,7 +179,7 @@ impl Controller for TaskController {
                 ));
             }
             machine.run_if_still_in_swarm(|| {
-                probe::check_task_data(&machine.runtime, &task)?;
+                probe::check_task_data(&machine.runtime, &task, &set_cause)?;
                 if is_one_off(&task.service_annotations) {
                     one_off::require_existing_volumes(&machine.runtime, &task)?;
                 }
@@ -210,6 +227,7 @@ impl Controller for TaskController {
         let (files, variables) = split_files_and_variables(&self.task, contents);
         let contents = files.into_iter().chain(variables).collect::<Result<Vec<_>, _>>()?;
         let task = Arc::clone(&self.task);
+        let set_cause = self.cause_setter();
         let start = self.bind_work_to_container(move |machine, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
@@ -219,11 +237,16 @@ impl Controller for TaskController {
                 return Ok(());
             }
             // The container may have been created long ago, even before a reboot.
-            probe::check_task_data(&machine.runtime, &task)?;
+            probe::check_task_data(&machine.runtime, &task, &set_cause)?;
             // The machine may have been busy.
-            let lease = lease.map(|lease| lease.saturating_sub(begun.elapsed()));
-            let options = StartOptions { contents: &contents, lease };
-            for warning in machine.runtime.start_with(&id, options).map_err(from_runtime_error)? {
+            let lease_left = || lease.map(|lease| lease.saturating_sub(begun.elapsed()));
+            let options = StartOptions { contents: &contents, lease: lease_left() };
+            let started = machine.runtime.start_with(&id, options);
+            // The shim refuses to start a container whose lease has run out meanwhile.
+            if started.is_err() && lease_left() == Some(Duration::ZERO) {
+                set_cause(TaskReason::LeaseExpired.into());
+            }
+            for warning in started.map_err(from_runtime_error)? {
                 tracing::warn!(container.id = %id, warning);
             }
             tracing::debug!(container.id = %id, "started");
@@ -234,6 +257,10 @@ impl Controller for TaskController {
             true => self.machine.one_off_clients.start_for_client(&self.task.id, start).await,
             false => start.await,
         }
+    }
+
+    fn take_failure_cause(&self) -> Option<TaskCause> {
+        self.failure_cause.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     async fn post_start(&self) -> Result<(), ExecutorError> {

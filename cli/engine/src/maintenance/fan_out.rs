@@ -9,6 +9,7 @@ use skep_cluster::api::{ListServicesRequest, ListVolumesRequest, ListVolumesResp
 use skep_common::names::natural_order;
 use tokio::time::timeout;
 
+use super::log_archive::{LogArchiveReport, LogArchiveRequest};
 use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -42,6 +43,15 @@ impl Swarm {
     /// The nodes cannot be listed, for example [`ErrorKind::NotAManager`].
     pub async fn disk_usage_of_all_nodes(&self, verbose: bool) -> Result<Vec<NodeResult<NodeDiskUsage>>> {
         let request = Request::DiskUsage { verbose };
+        self.for_each_node(|node_id| self.call_node(node_id, &request, USAGE_TIMEOUT)).await
+    }
+
+    /// Operates on the log archive of every node.
+    ///
+    /// # Errors
+    /// The nodes cannot be listed.
+    pub async fn manage_log_archives(&self, request: LogArchiveRequest) -> Result<Vec<NodeResult<LogArchiveReport>>> {
+        let request = Request::LogArchive(request);
         self.for_each_node(|node_id| self.call_node(node_id, &request, USAGE_TIMEOUT)).await
     }
 
@@ -110,7 +120,7 @@ impl Swarm {
     }
 
     /// Runs `call` with the ID of each node that is not down.
-    async fn for_each_node<T, F>(&self, call: impl Fn(String) -> F) -> Result<Vec<NodeResult<T>>>
+    pub(crate) async fn for_each_node<T, F>(&self, call: impl Fn(String) -> F) -> Result<Vec<NodeResult<T>>>
     where
         F: Future<Output = Result<T>>,
     {
@@ -124,7 +134,12 @@ impl Swarm {
         Ok(results)
     }
 
-    async fn call_node<T: DeserializeOwned>(&self, node_id: String, request: &Request, limit: Duration) -> Result<T> {
+    pub(crate) async fn call_node<T: DeserializeOwned>(
+        &self,
+        node_id: String,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<T> {
         let malformed = |error| Error::new(ErrorKind::Internal, format!("malformed maintenance message: {error}"));
         let request = serde_json::to_vec(request).map_err(malformed)?;
         let answer = timeout(limit, self.client().maintain(&node_id, request)).await.map_err(|_| {
@@ -141,10 +156,10 @@ impl Swarm {
     }
 }
 
-async fn await_unless_down<T>(node: Node, answer: impl Future<Output = Result<T>>) -> NodeResult<T> {
+pub(crate) async fn await_unless_down<T>(node: Node, answer: impl Future<Output = Result<T>>) -> NodeResult<T> {
     let result = match node.status.state.as_deref() {
         Some("down") => {
-            Err(Error::new(ErrorKind::Unavailable, "it is down: start it, or remove it with `skep node rm`"))
+            Err(Error::new(ErrorKind::Unavailable, "it is down: start it or, if it is lost, run `skep node rm`"))
         }
         _ => answer.await,
     };

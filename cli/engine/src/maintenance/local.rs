@@ -18,6 +18,7 @@ use crate::filters::Filters;
 use crate::images::PruneImages;
 use crate::networks::PruneNetworks;
 use crate::usage::Kind;
+use crate::usage_history::read_local_series;
 use crate::volumes::PruneVolumes;
 
 /// How long the containers of removed tasks may keep a volume in use.
@@ -44,11 +45,18 @@ impl Engine {
                 let totals = Kind::ALL.map(|kind| kind.totals(&usage));
                 serde_json::to_vec(&NodeDiskUsage { totals, details: if verbose { usage } else { Default::default() } })
             }
+            Request::LogArchive(request) => {
+                serde_json::to_vec(&run_blocking(move || engine.manage_log_archive(&request)).await?)
+            }
             Request::VolumeUsage { filters } => {
                 serde_json::to_vec(&run_blocking(move || engine.measure_volumes(&filters)).await?)
             }
             Request::Prune { selection, spared_volumes } => {
                 serde_json::to_vec(&self.prune_selection(selection.normalize()?, spared_volumes, service_images).await)
+            }
+            Request::UsageHistory { service_id, end_age_ms } => {
+                let read = move || read_local_series(&engine.roots().root, service_id.as_deref(), end_age_ms);
+                serde_json::to_vec(&run_blocking(read).await?)
             }
             Request::RemoveVolume { name, created_at } => {
                 self.wait_for_tasks_to_release(&name).await?;

@@ -20,15 +20,19 @@ use crate::volumes::PruneVolumes;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Answered with a [`NodeDiskUsage`].
     DiskUsage { verbose: bool },
+    /// Answered with a [`super::LogArchiveReport`].
+    LogArchive(super::LogArchiveRequest),
     /// Answered with the matching volumes and their sizes.
     VolumeUsage { filters: Filters },
     /// Answered with a [`NodePrune`].
     Prune { selection: PruneSelection, spared_volumes: BTreeSet<String> },
     /// Removes a volume if it is still the one that was created at that time. Answered with `null`.
     RemoveVolume { name: String, created_at: String },
+    /// Answered with the CPU and memory history of a service or, without one, of the machine.
+    UsageHistory { service_id: Option<String>, end_age_ms: u32 },
 }
 
 /// The disk usage of one node.

@@ -8,10 +8,14 @@ mod fan_out;
 pub(crate) mod image_gc;
 mod image_prune;
 mod local;
+pub(crate) mod log_archive;
 mod messages;
 mod service_images;
 
 pub use fan_out::NodeResult;
+pub(crate) use fan_out::await_unless_down;
 pub use image_gc::ImageGcPolicy;
+pub use log_archive::{LogArchiveReport, LogArchiveRequest};
+pub(crate) use messages::Request;
 pub use messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection};
 pub(crate) use service_images::ServiceImages;

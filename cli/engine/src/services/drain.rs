@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use skep_cluster::api::{
     GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation, VolumeOperationKind,
 };
-use skep_cluster::model::{Mode, Node, NodeAvailability, Service, Task, TaskState};
+use skep_cluster::model::{Mode, Node, NodeAvailability, Service, Task, TaskReason, TaskState};
 
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -214,12 +214,14 @@ impl DrainWatch {
 
 /// Whether a task has no node, keeps failing, or has to stay. Volume operations end by themselves.
 fn is_blocked(task: &Task) -> bool {
-    let is_temporary =
-        |reason: &str| ["skep volume ps", "waits until task", "is moving"].iter().any(|it| reason.contains(it));
     task.is_desired_to_run()
         && match task.state() {
-            TaskState::Running => task.waits_out.starts_with("stays on") && !is_temporary(&task.waits_out),
-            state if state < TaskState::Assigned && !task.status.err.is_empty() => !is_temporary(&task.status.err),
+            TaskState::Running => {
+                matches!(task.waits_out_reason(), Some(TaskReason::DrainBlocked | TaskReason::NoAddress))
+            }
+            state if state < TaskState::Assigned && !task.status.err.is_empty() => {
+                !matches!(task.error_reason(), Some(TaskReason::VolumeOperation | TaskReason::PreviousTask))
+            }
             _ => task.failures >= FAILURES_MAX,
         }
 }

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_cluster::env::AgentEnv;
+use skep_cluster::liveness::step;
 use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::{self, NodeConfig, Vitals};
 use skep_cluster::timing::Timing;
 use skep_runtime::Runtime;
 
 use crate::advertised::AdvertisedState;
+use crate::agent::liveness;
 use crate::blocking::run_blocking;
 use crate::containers::leases::run_lease_reconciler;
 use crate::docker::swarm::Advertised;
@@ -34,6 +36,11 @@ const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RULES_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// One in this many checks covers all of its networks.
 const FULL_CHECK_EVERY: u32 = 4;
+
+/// How often the async runtime shows that it runs tasks and timers.
+const PULSE_INTERVAL: Duration = Duration::from_secs(1);
+/// How soon the restart of containers after a reboot is tried again.
+const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The agent's options.
 pub struct AgentOptions {
@@ -71,9 +78,8 @@ impl Engine {
     /// reboot, first starts the containers that should always run.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::Forbidden`] for non-root callers, [`crate::ErrorKind::Conflict`] if another agent runs or
-    /// the metrics address is in use; this host's containers cannot be read or watched, or the node's files cannot be
-    /// used.
+    /// [`crate::ErrorKind::Forbidden`] for non-root callers, [`crate::ErrorKind::Conflict`] if another agent runs;
+    /// this host's containers cannot be read or watched, or the node's files cannot be used.
     pub async fn serve_swarm(&self, serving: AgentOptions) -> Result<()> {
         self.run_swarm_agent(serving, None, None).await
     }
@@ -109,16 +115,14 @@ impl Engine {
     ) -> Result<()> {
         // Refused now rather than in the log.
         AdvertisedState::default().apply_changes(&serving.advertised)?;
-        let (scraped, measures) = match &serving.metrics {
-            Some(address) => (Some(address.bind_listener().await?), AgentMetrics::with_container_metrics()),
-            None => (None, AgentMetrics::default()),
+        let measures = match &serving.metrics {
+            Some(_) => AgentMetrics::with_container_metrics(),
+            None => AgentMetrics::default(),
         };
         let engine = self.clone();
         let (runtime, executor) = run_blocking(move || {
             let runtime = engine.runtime()?;
-            for (container, error) in runtime.restart_containers_after_reboot()? {
-                tracing::warn!(container, %error, "cannot restart the container after the reboot");
-            }
+            restart_containers_after_reboot(&runtime);
             let executor =
                 NodeExecutor::new(runtime.clone(), serving.registries, serving.advertised).map_err(Error::Watch)?;
             Ok((runtime, executor))
@@ -137,7 +141,8 @@ impl Engine {
             idle_exit: serving.exit_when_idle,
             stays: serving.stays,
             timing: serving.time_scale.map_or_else(Timing::default, Timing::scaled),
-            surroundings: AgentEnv { measures: measures.clone(), ..AgentEnv::system() },
+            surroundings: AgentEnv { measures: measures.clone(), ..AgentEnv::system() }
+                .with_liveness(liveness().clone()),
             vitals: Vitals::default(),
         };
         let mut beside = tokio::task::JoinSet::new();
@@ -150,16 +155,20 @@ impl Engine {
             started();
         });
         beside.spawn(log::rotate_periodically(log::agent_log_path(self)));
-        beside.spawn(firewall.run(self.clone(), config.vitals.clone()));
+        beside.spawn(liveness().watch("async runtime", pulse()));
+        beside.spawn(liveness().watch("firewall monitor", firewall.run(self.clone(), config.vitals.clone())));
+        beside.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
+        beside.spawn(crate::usage_history::record_periodically(runtime.clone()));
         beside.spawn(start_waiting_containers(runtime.clone()));
         beside.spawn(repair_networks_periodically(self.clone()));
-        beside.spawn(run_lease_reconciler(self.clone(), runtime, stirred));
+        beside
+            .spawn(liveness().watch("address lease reconciler", run_lease_reconciler(self.clone(), runtime, stirred)));
         if let Some(policy) = image_gc {
-            beside.spawn(collector.run(policy));
+            beside.spawn(liveness().watch("image collector", collector.run(policy)));
         }
-        if let Some(listener) = scraped {
-            beside.spawn(metrics::serve_metrics_connections(
-                listener,
+        if let Some(address) = serving.metrics {
+            beside.spawn(metrics::serve_metrics(
+                address,
                 Metrics { vitals: config.vitals.clone(), measures, pulled, proxy: Some(proxy) },
             ));
         }
@@ -169,8 +178,29 @@ impl Engine {
     }
 }
 
+async fn pulse() {
+    loop {
+        step("a timer", tokio::time::sleep(PULSE_INTERVAL)).await;
+    }
+}
+
+/// Returns whether that is done for this boot. The swarm does not depend on it.
+fn restart_containers_after_reboot(runtime: &Runtime) -> bool {
+    let result = runtime.restart_containers_after_reboot();
+    for (container, error) in result.iter().flatten() {
+        tracing::warn!(container, %error, "cannot restart the container after the reboot");
+    }
+    let error = result.as_ref().err().map(|error| crate::error::chain_of(error));
+    liveness().set_feature_error("restart after reboot", error);
+    result.is_ok()
+}
+
 /// After a reboot, starts containers on swarm networks as those networks become available.
 async fn start_waiting_containers(runtime: Runtime) {
+    let restart = |runtime: Runtime| crate::spawn_blocking(move || restart_containers_after_reboot(&runtime));
+    while restart(runtime.clone()).await != Ok(true) {
+        tokio::time::sleep(RECOVERY_RETRY_DELAY).await;
+    }
     loop {
         let runtime = runtime.clone();
         match run_blocking(move || Ok(runtime.start_containers_awaiting_overlay()?)).await {

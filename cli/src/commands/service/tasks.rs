@@ -91,7 +91,7 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, shown: &TaskListFlags
             ("ERROR", "Error"),
             ("PORTS", "Ports"),
         ],
-        more: &[],
+        more: &[("REASON", "Reason")],
         rows,
     };
     list.print(flags.format.as_deref(), flags.quiet.then_some("ID"))
@@ -136,6 +136,7 @@ fn task_table_row(listed: &ListedTask, name: &str, now: Timestamp, no_trunc: boo
         "DesiredState": capitalize(task.desired_state.as_deref().unwrap_or_default()),
         "CurrentState": format!("{state} {since}"),
         "Error": error,
+        "Reason": task.reason().unwrap_or_default(),
         "Ports": list::format_port_ranges(status.port_status.ports.iter().flatten()),
     })
 }

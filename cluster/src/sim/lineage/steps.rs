@@ -13,7 +13,7 @@ use crate::api::{
 use crate::catalog::{self, BackupRequest, Snapshot};
 use crate::data_guard::{self, LocalData};
 use crate::env::Chance;
-use crate::model::Task;
+use crate::model::{Task, TaskCause, TaskReport};
 use crate::volumes::probes::Probe;
 
 #[derive(Clone, Default)]
@@ -47,13 +47,14 @@ pub(super) struct Host {
 
 impl Swarm {
     /// Checks and creates a task's volumes. The error is why it waits.
-    pub(super) fn admit(&mut self, task: &Task) -> Result<(), String> {
+    pub(super) fn admit(&mut self, task: &Task) -> Result<(), Box<TaskReport>> {
         let chance = self.world.chance.clone();
         let disk = &mut self.host(&task.node_id).disk;
         for (name, expected) in data_guard::expectations(task).unwrap() {
             let problem = data_guard::inspect(&expected, disk.get_mut(&name).map(|it| &mut it.data), &chance.id());
             if data_guard::blocks(expected.rule(), problem) {
-                return Err(data_guard::describe(problem, &name, &task.node_id).unwrap());
+                let text = data_guard::describe(problem, &name, &task.node_id).unwrap();
+                return Err(task.clone().with_error(TaskCause::data_unavailable(&name), &text).to_report().into());
             }
         }
         for name in task.volume_names(None) {

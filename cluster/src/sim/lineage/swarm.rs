@@ -23,7 +23,7 @@ use crate::control::ControlService;
 use crate::dispatcher::status::apply_report;
 use crate::env::{AgentEnv, Chance};
 use crate::logs::LogBroker;
-use crate::model::{Cluster, ClusterSpec, ServiceSpec, Task, TaskState, TaskStatus};
+use crate::model::{Cluster, ClusterSpec, ServiceSpec, Task, TaskReport, TaskState};
 use crate::sim::world::{Seeded, act};
 use crate::sim::{SECOND, World};
 use crate::store::{LEVEL, MemoryStore, Store, View, create, update};
@@ -289,8 +289,8 @@ impl Swarm {
                 let starts = task.state() == TaskState::Ready && task.desired_state == TaskState::Running;
                 let is_guarded = starts || task.state() == TaskState::Preparing && task.is_desired_to_run();
                 let status = match is_guarded.then(|| self.admit(task)) {
-                    Some(Err(err)) => Some(TaskStatus { err, ..task.status.clone() }).filter(|it| *it != task.status),
-                    _ => act(&machine, Task::clone(task), now_ns),
+                    Some(Err(report)) => Some(*report),
+                    _ => act(&machine, Task::clone(task), now_ns).map(TaskReport::from),
                 };
                 if !running.contains(&task.id) && machine.running().contains(&task.id) {
                     self.judge_start(oracle, task);

@@ -9,7 +9,7 @@ use skep_cluster::api::{
 };
 use skep_cluster::data_guard::{self, LocalData};
 use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::Task;
+use skep_cluster::model::{Task, TaskCause};
 use skep_runtime::config::MountType;
 use skep_runtime::{Runtime, Volume};
 
@@ -69,7 +69,11 @@ fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<
 }
 
 /// Fails with a temporary error, which uses no restart attempt, while a volume lacks the data that the task expects.
-pub(in crate::executor) fn check_task_data(runtime: &Runtime, task: &Task) -> Result<(), ExecutorError> {
+pub(in crate::executor) fn check_task_data(
+    runtime: &Runtime,
+    task: &Task,
+    set_cause: impl FnOnce(TaskCause),
+) -> Result<(), ExecutorError> {
     let expectations = data_guard::expectations(task).map_err(|error| ExecutorError::Temporary(error.to_string()))?;
     for (name, expected) in expectations {
         let rule = expected.rule();
@@ -78,6 +82,7 @@ pub(in crate::executor) fn check_task_data(runtime: &Runtime, task: &Task) -> Re
         if data_guard::blocks(rule, finding.problem())
             && let Some(reason) = data_guard::describe(finding.problem(), &name, &hostname())
         {
+            set_cause(TaskCause::data_unavailable(&name));
             return Err(ExecutorError::Temporary(reason));
         }
     }

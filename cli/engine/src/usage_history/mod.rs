@@ -1,0 +1,142 @@
+//! A day of CPU and memory use, for nodes and services. Each node records its own, and the managers store nothing.
+//!
+//! ```text
+//! sampler → ring (files) → series ── maintenance request ──→ Engine::usage_history
+//! ```
+
+mod ring;
+mod sampler;
+mod series;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+pub(crate) use self::sampler::record_periodically;
+use self::series::NodeSeries;
+pub(crate) use self::series::read_local_series;
+use crate::engine::Engine;
+use crate::error::{Result, chain_of};
+use crate::maintenance::{Request, await_unless_down};
+
+/// The time between two samples, and between two points.
+const STEP_MS: i64 = 60_000;
+const POINT_COUNT: u16 = 24 * 60;
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whose history to fetch, by name or ID.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum HistoryOf<'a> {
+    /// The whole machine, including processes outside containers.
+    Node(&'a str),
+    /// The sum of the service's tasks on all nodes.
+    Service(&'a str),
+}
+
+/// The last 24 hours.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct UsageHistory {
+    /// The time of the first point, in milliseconds since the epoch by the caller's clock. The last point is the present.
+    pub start_ms: i64,
+    /// The time between two points.
+    pub step_ms: i64,
+    /// The oldest first; `None` where nothing was measured.
+    pub points: Vec<Option<UsagePoint>>,
+    /// The nodes that did not answer. Any point may lack their share.
+    pub missing_nodes: Vec<MissingNode>,
+}
+
+/// The use at one time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct UsagePoint {
+    /// The mean over a step, in billionths of a CPU.
+    pub nano_cpus: u64,
+    /// Memory that cannot be reclaimed.
+    pub memory_bytes: u64,
+    /// A node that ran the service has no sample for this time, so the sum may be too low.
+    pub is_partial: bool,
+}
+
+/// A node that did not answer.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct MissingNode {
+    /// Its ID.
+    pub node_id: String,
+    /// Its host name.
+    pub hostname: String,
+    /// The cause, which does not repeat the name.
+    pub error: String,
+}
+
+impl Engine {
+    /// Fetches a day of CPU and memory use from the nodes.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`]. A node that fails is named in the result.
+    pub async fn usage_history(&self, of: HistoryOf<'_>) -> Result<UsageHistory> {
+        let swarm = &self.swarm().await?;
+        let (node, service_id) = match of {
+            HistoryOf::Node(name) => (Some(swarm.node(name).await?), None),
+            HistoryOf::Service(name) => (None, Some(swarm.service(name).await?.id)),
+        };
+        let (end, end_ms) = (Instant::now(), Timestamp::now().as_millisecond());
+        let (sum, service_id) = (&Mutex::new(Sum::new()), &service_id);
+        let fetch = move |node_id: String| async move {
+            // An age means the same on every node, whatever its clock says.
+            let end_age_ms = u32::try_from(end.elapsed().as_millis()).unwrap_or(u32::MAX);
+            let request = Request::UsageHistory { service_id: service_id.clone(), end_age_ms };
+            let series = swarm.call_node::<NodeSeries>(node_id, &request, ANSWER_TIMEOUT).await;
+            series.map(|series| sum.lock().unwrap_or_else(PoisonError::into_inner).add(&series))
+        };
+        let answers = match node {
+            Some(node) => {
+                let answer = fetch(node.id.clone());
+                vec![await_unless_down(node, answer).await]
+            }
+            // Tasks that the managers have forgotten may have run on any node.
+            None => swarm.for_each_node(fetch).await?,
+        };
+        let missing = answers.into_iter().filter_map(|answer| {
+            let error = chain_of(&answer.result.err()?);
+            Some(MissingNode { node_id: answer.node_id, hostname: answer.hostname, error })
+        });
+        let points = sum.lock().unwrap_or_else(PoisonError::into_inner).points();
+        let start_ms = end_ms - i64::from(POINT_COUNT - 1) * STEP_MS;
+        Ok(UsageHistory { start_ms, step_ms: STEP_MS, points, missing_nodes: missing.collect() })
+    }
+}
+
+/// The sum of the nodes' series, and for each point whether any node has measured it.
+struct Sum(Vec<(UsagePoint, bool)>);
+
+impl Sum {
+    fn new() -> Self {
+        Self(vec![Default::default(); POINT_COUNT.into()])
+    }
+
+    fn add(&mut self, series: &NodeSeries) {
+        for (index, usage) in series {
+            let Some((point, is_measured)) = self.0.get_mut(usize::from(*index)) else { continue };
+            let (milli_cpus, memory_kib) = usage.unwrap_or_default();
+            point.nano_cpus = point.nano_cpus.saturating_add(milli_cpus.saturating_mul(1_000_000));
+            point.memory_bytes = point.memory_bytes.saturating_add(memory_kib.saturating_mul(1024));
+            point.is_partial |= usage.is_none();
+            *is_measured |= usage.is_some();
+        }
+    }
+
+    fn points(&self) -> Vec<Option<UsagePoint>> {
+        self.0.iter().map(|(point, is_measured)| is_measured.then_some(*point)).collect()
+    }
+}

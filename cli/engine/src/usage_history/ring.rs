@@ -1,0 +1,109 @@
+//! A node's samples on disk: numbered files of JSON lines, each for an hour. No clock decides what is dropped.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// A full day, and the hour that is being written.
+pub(super) const FILES_MAX: usize = 25;
+const FILE_SPAN_MS: u64 = 3_600_000;
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// An hour of samples with this many services fits into a file.
+pub(super) const SERVICES_MAX: usize = 300;
+
+/// Thousandths of a CPU, and KiB of memory.
+pub(super) type Usage = (u64, u64);
+
+/// A time by both of a machine's clocks.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Moment {
+    pub boot_id: String,
+    pub uptime_ms: i64,
+    pub wall_ms: i64,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Sample {
+    pub end: Moment,
+    pub span_ms: u32,
+    pub machine: Usage,
+    /// The services with running tasks, by ID; `None` if a task could not be measured.
+    pub services: BTreeMap<String, Option<Usage>>,
+    /// Further services ran.
+    pub is_truncated: bool,
+}
+
+/// Only the agent writes to it.
+pub(super) struct Ring {
+    pub directory: PathBuf,
+}
+
+impl Ring {
+    pub(super) fn in_root(root: &Path) -> Self {
+        Self { directory: root.join("swarm/usage") }
+    }
+
+    pub(super) fn append(&self, sample: &Sample) -> io::Result<()> {
+        // Without its parent, which must not return after the node has left its swarm.
+        if !self.directory.is_dir() {
+            fs::create_dir(&self.directory)?;
+        }
+        // The line break comes first, to end a line that a crash or a full disk has cut short.
+        let mut line = vec![b'\n'];
+        serde_json::to_writer(&mut line, sample)?;
+        let numbers = self.file_numbers()?;
+        let number = match numbers.last() {
+            Some(&last) if self.has_room(last, line.len() as u64)? => last,
+            last => {
+                numbers.iter().rev().skip(FILES_MAX - 1).try_for_each(|old| fs::remove_file(self.path(*old)))?;
+                last.map_or(0, |last| last.saturating_add(1))
+            }
+        };
+        File::options().create(true).append(true).open(self.path(number))?.write_all(&line)
+    }
+
+    /// Visits the intact samples, the oldest first.
+    pub(super) fn read(&self, mut visit: impl FnMut(Sample)) -> io::Result<()> {
+        self.file_numbers()?.into_iter().try_for_each(|number| self.read_file(number, &mut visit))
+    }
+
+    fn has_room(&self, number: u64, bytes: u64) -> io::Result<bool> {
+        let mut span_ms = 0;
+        self.read_file(number, |sample| span_ms += u64::from(sample.span_ms))?;
+        Ok(span_ms < FILE_SPAN_MS && fs::metadata(self.path(number))?.len() + bytes <= FILE_BYTES_MAX)
+    }
+
+    fn read_file(&self, number: u64, mut visit: impl FnMut(Sample)) -> io::Result<()> {
+        let file = match File::open(self.path(number)) {
+            // It was the oldest, and has just been dropped.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+        for line in BufReader::new(file.take(FILE_BYTES_MAX)).split(b'\n') {
+            if let Ok(sample) = serde_json::from_slice(&line?) {
+                visit(sample);
+            }
+        }
+        Ok(())
+    }
+
+    fn file_numbers(&self) -> io::Result<Vec<u64>> {
+        let entries = match fs::read_dir(&self.directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut numbers = Vec::new();
+        for entry in entries {
+            numbers.extend(entry?.file_name().to_str().and_then(|it| it.strip_suffix(".jsonl")?.parse::<u64>().ok()));
+        }
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{number}.jsonl"))
+    }
+}

@@ -1,0 +1,130 @@
+//! Measures the machine and its tasks once a minute.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::{fs, io};
+
+use jiff::Timestamp;
+use nix::sys::time::TimeValLike;
+use nix::time::{ClockId, clock_gettime};
+use skep_common::procfs;
+use skep_runtime::Runtime;
+
+use super::STEP_MS;
+use super::ring::{Moment, Ring, SERVICES_MAX, Sample, Usage};
+
+const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
+/// The pause before each of the two readings of the first sample.
+const FIRST_INTERVAL: Duration = Duration::from_secs(2);
+/// Readings that are further apart, as after a suspend, leave a gap.
+const SPAN_MAX_MS: i64 = 2 * STEP_MS;
+/// The unit of `/proc/stat`.
+const TICK_NS: u64 = 10_000_000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Counters {
+    pub cpu_ns: u64,
+    pub memory_bytes: u64,
+}
+
+impl Counters {
+    fn usage_since(self, before: Self, span_ms: u32) -> Usage {
+        (self.cpu_ns.saturating_sub(before.cpu_ns) / 1000 / u64::from(span_ms), self.memory_bytes / 1024)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Reading {
+    pub time: Moment,
+    pub machine: Counters,
+    /// The running tasks, by service and container ID; `None` if one cannot be measured.
+    pub tasks: BTreeMap<(String, String), Option<Counters>>,
+}
+
+/// Records samples while the node is in a swarm. A failure leaves a gap.
+pub(crate) async fn record_periodically(runtime: Runtime) {
+    let (mut previous, mut pause, mut is_failing) = (None, FIRST_INTERVAL, false);
+    loop {
+        tokio::time::sleep(pause).await;
+        let (runtime, before) = (runtime.clone(), previous.take());
+        let is_first = before.is_none();
+        let outcome = crate::spawn_blocking(move || record(&runtime, before.as_ref())).await;
+        pause = Duration::from_millis(STEP_MS.unsigned_abs());
+        match outcome.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Ok(reading) if is_first => (previous, pause) = (reading, FIRST_INTERVAL),
+            Ok(reading) => (previous, is_failing) = (reading, false),
+            Err(_) if is_failing => {}
+            Err(error) => {
+                is_failing = true;
+                tracing::warn!(%error, "cannot record the CPU and memory history; retrying every minute");
+            }
+        }
+    }
+}
+
+fn record(runtime: &Runtime, before: Option<&Reading>) -> io::Result<Option<Reading>> {
+    let root = &runtime.roots().root;
+    if !skep_cluster::node::is_joined(root) {
+        return Ok(None);
+    }
+    let reading = Reading::take(runtime)?;
+    if let Some(sample) = before.and_then(|before| reading.sample_since(before)) {
+        Ring::in_root(root).append(&sample)?;
+    }
+    Ok(Some(reading))
+}
+
+pub(super) fn now() -> io::Result<Moment> {
+    let uptime_ms = clock_gettime(ClockId::CLOCK_BOOTTIME)?.num_milliseconds();
+    Ok(Moment { boot_id: procfs::boot_id(), uptime_ms, wall_ms: Timestamp::now().as_millisecond() })
+}
+
+impl Reading {
+    fn take(runtime: &Runtime) -> io::Result<Self> {
+        let mut tasks = BTreeMap::new();
+        for (service, container) in runtime.containers_with_label(SERVICE_ID_LABEL).map_err(io::Error::other)? {
+            let counters = match runtime.usage(&container) {
+                Ok(Some(it)) => Some(Counters { cpu_ns: it.counted.cpu_ns, memory_bytes: it.counted.memory_bytes }),
+                Err(error) if !error.is_not_found() => None,
+                Ok(None) | Err(_) => continue,
+            };
+            tasks.insert((service, container), counters);
+        }
+        let machine = parse_machine_counters(&fs::read_to_string("/proc/stat")?, &fs::read_to_string("/proc/meminfo")?)
+            .ok_or_else(|| io::Error::other("/proc/stat or /proc/meminfo has an unknown format"))?;
+        Ok(Self { time: now()?, machine, tasks })
+    }
+
+    pub(super) fn sample_since(&self, before: &Self) -> Option<Sample> {
+        let span_ms = Some(self.time.uptime_ms - before.time.uptime_ms).filter(|it| (1..=SPAN_MAX_MS).contains(it))?;
+        let span_ms = u32::try_from(span_ms).ok()?;
+        let mut services = BTreeMap::new();
+        for (key, counters) in &self.tasks {
+            // A container that was not running then has used all of its CPU time since.
+            let earlier = before.tasks.get(key).copied().unwrap_or(Some(Counters::default()));
+            let usage = counters.zip(earlier).map(|(now, earlier)| now.usage_since(earlier, span_ms));
+            let sum: &mut Option<Usage> = services.entry(key.0.clone()).or_insert(Some((0, 0)));
+            *sum = sum.zip(usage).map(|(sum, usage)| (sum.0 + usage.0, sum.1 + usage.1));
+        }
+        Some(Sample {
+            end: self.time.clone(),
+            span_ms,
+            machine: self.machine.usage_since(before.machine, span_ms),
+            is_truncated: services.len() > SERVICES_MAX,
+            services: services.into_iter().take(SERVICES_MAX).collect(),
+        })
+    }
+}
+
+pub(super) fn parse_machine_counters(stat: &str, meminfo: &str) -> Option<Counters> {
+    let numbers = |text: &str, key: &str| -> Option<Vec<u64>> {
+        let line = text.lines().find_map(|line| line.strip_prefix(key))?;
+        Some(line.split_ascii_whitespace().map_while(|word| word.parse().ok()).collect())
+    };
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = numbers(stat, "cpu ")?[..] else { return None };
+    let kib = |key| numbers(meminfo, key)?.first().copied();
+    Some(Counters {
+        cpu_ns: (user + nice + system + irq + softirq).wrapping_mul(TICK_NS),
+        memory_bytes: kib("MemTotal:")?.saturating_sub(kib("MemAvailable:")?) * 1024,
+    })
+}

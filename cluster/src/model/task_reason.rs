@@ -1,0 +1,346 @@
+//! Why a task waits or has failed. Code decides by these reasons; a task's texts are only for people.
+//!
+//! [`Task`] cannot get a field, so the reason for each text is in a label of the task, which every release stores and passes on.
+//! The label has a checksum of its text. It is void once the text changes, for example under a leader that runs 0.2.0.
+
+use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
+
+use super::{NOT_ADJUSTED, Task, TaskState, TaskStatus};
+
+macro_rules! task_reasons {
+    ($($(#[$doc:meta])* $variant:ident $name:literal,)*) => {
+        /// Why a task waits or has failed.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum TaskReason {
+            $($(#[$doc])* $variant,)*
+        }
+
+        impl TaskReason {
+            const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// The name that is stored, and that users see.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+        }
+    };
+}
+
+task_reasons! {
+    /// An address or a published port cannot be allocated.
+    NoAddress "no-address",
+    /// No node can take it.
+    NoSuitableNode "no-suitable-node",
+    /// A volume's data is missing, outdated or on another node.
+    DataUnavailable "data-unavailable",
+    /// It waits for a move, backup or restore.
+    VolumeOperation "volume-operation",
+    /// An earlier task may still run.
+    PreviousTask "previous-task",
+    /// It waits for another service.
+    DependencyPending "dependency-pending",
+    /// A service that it waits for has failed.
+    DependencyFailed "dependency-failed",
+    /// It cannot leave its drained node.
+    DrainBlocked "drain-blocked",
+    /// It is updated once its node takes tasks again.
+    UpdateDeferred "update-deferred",
+    /// Its image cannot be pulled.
+    ImageUnavailable "image-unavailable",
+    /// Its node cannot set up one of its networks.
+    NetworkUnavailable "network-unavailable",
+    /// A secret or config has not reached its node.
+    SecretPending "secret-pending",
+    /// Its container cannot be created or started.
+    StartFailed "start-failed",
+    /// Its `post_start` hooks are still running.
+    HookRunning "hook-running",
+    /// A `post_start` hook has failed.
+    HookFailed "hook-failed",
+    /// It runs with its old limits or ports.
+    SettingsNotUpdated "settings-not-updated",
+    /// It runs with its old secrets or configs.
+    FilesNotUpdated "files-not-updated",
+    /// Its node cannot inspect or stop its container.
+    RuntimeError "runtime-error",
+    /// Its process has ended with an error.
+    Exited "exited",
+    /// The kernel has killed it for lack of memory.
+    OutOfMemory "out-of-memory",
+    /// Its health check has failed.
+    Unhealthy "unhealthy",
+    /// Its container was removed.
+    ContainerLost "container-lost",
+    /// Its machine was shut down or has crashed.
+    MachineDown "machine-down",
+    /// It is `--single`, and its node reached no manager.
+    LeaseExpired "lease-expired",
+    /// A scheduled run did not start.
+    RunMissed "run-missed",
+    /// Another release has reported something that this one cannot classify.
+    Unknown "unknown",
+}
+
+impl TaskReason {
+    pub(crate) fn from_name(name: &str) -> Self {
+        Self::ALL.iter().copied().find(|reason| reason.name() == name).unwrap_or(Self::Unknown)
+    }
+}
+
+/// A reason, and what it is about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TaskCause {
+    /// The reason.
+    pub reason: TaskReason,
+    /// The volume on which the task's node refuses to start it; otherwise empty.
+    pub volume: String,
+}
+
+impl TaskCause {
+    /// The node's copy of `volume` lacks the expected data.
+    pub fn data_unavailable(volume: &str) -> Self {
+        Self { reason: TaskReason::DataUnavailable, volume: volume.to_owned() }
+    }
+}
+
+impl From<TaskReason> for TaskCause {
+    fn from(reason: TaskReason) -> Self {
+        Self { reason, volume: String::new() }
+    }
+}
+
+/// What a node reports about a task.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct TaskReport {
+    pub status: TaskStatus,
+    /// The cause of the status's error. Nodes that run 0.2.0 send none.
+    pub cause: Option<TaskCause>,
+}
+
+impl From<TaskStatus> for TaskReport {
+    fn from(status: TaskStatus) -> Self {
+        Self { status, cause: None }
+    }
+}
+
+/// The fields of a task that have a reason.
+#[derive(Clone, Copy)]
+enum Field {
+    Error,
+    WaitsFor,
+    WaitsOut,
+}
+
+impl Field {
+    const ALL: [Self; 3] = [Self::Error, Self::WaitsFor, Self::WaitsOut];
+
+    /// The label's value is `CHECKSUM:REASON:VOLUME`.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Error => "skep.reason/err",
+            Self::WaitsFor => "skep.reason/for",
+            Self::WaitsOut => "skep.reason/out",
+        }
+    }
+
+    fn text(self, task: &Task) -> &str {
+        match self {
+            Self::Error => &task.status.err,
+            Self::WaitsFor => &task.waits_for,
+            Self::WaitsOut => &task.waits_out,
+        }
+    }
+}
+
+impl Task {
+    /// Why it has failed or, without an error, why it waits; `None` if it does neither.
+    pub fn reason(&self) -> Option<TaskReason> {
+        Field::ALL.into_iter().find_map(|field| self.reason_for(field))
+    }
+
+    /// The reason for `status.err`; `None` if that is empty.
+    pub fn error_reason(&self) -> Option<TaskReason> {
+        self.reason_for(Field::Error)
+    }
+
+    /// The reason for `waits_for`; `None` if that is empty.
+    pub fn waits_for_reason(&self) -> Option<TaskReason> {
+        self.reason_for(Field::WaitsFor)
+    }
+
+    /// The reason for `waits_out`; `None` if that is empty.
+    pub fn waits_out_reason(&self) -> Option<TaskReason> {
+        self.reason_for(Field::WaitsOut)
+    }
+
+    /// The cause that was stored with `status.err`.
+    pub(crate) fn error_cause(&self) -> Option<TaskCause> {
+        self.stored_cause(Field::Error)
+    }
+
+    pub(crate) fn with_error(mut self, cause: impl Into<TaskCause>, text: &str) -> Self {
+        text.clone_into(&mut self.status.err);
+        self.store_cause(Field::Error, Some(cause.into()));
+        self
+    }
+
+    pub(crate) fn with_waits_for(mut self, reason: TaskReason, text: &str) -> Self {
+        text.clone_into(&mut self.waits_for);
+        self.store_cause(Field::WaitsFor, Some(reason.into()));
+        self
+    }
+
+    pub(crate) fn with_waits_out(mut self, reason: TaskReason, text: &str) -> Self {
+        text.clone_into(&mut self.waits_out);
+        self.store_cause(Field::WaitsOut, Some(reason.into()));
+        self
+    }
+
+    pub(crate) fn without_waits(mut self) -> Self {
+        self.waits_for.clear();
+        self.waits_out.clear();
+        self.remove_void_reasons();
+        self
+    }
+
+    pub(crate) fn to_report(&self) -> TaskReport {
+        TaskReport { status: self.status.clone(), cause: self.error_cause() }
+    }
+
+    /// Replaces the status. Without a cause, an unchanged error keeps the one that it has.
+    pub(crate) fn set_status(&mut self, report: TaskReport) {
+        self.status = report.status;
+        self.store_cause(Field::Error, report.cause);
+    }
+
+    pub(super) fn labels_without_reasons(&self) -> Vec<(&String, &String)> {
+        self.annotations.labels.iter().filter(|(key, _)| Field::ALL.iter().all(|field| *key != field.label())).collect()
+    }
+
+    fn reason_for(&self, field: Field) -> Option<TaskReason> {
+        match (field, self.state()) {
+            _ if field.text(self).is_empty() => None,
+            // These states have only one kind of error.
+            (Field::Error, TaskState::New) => Some(TaskReason::NoAddress),
+            (Field::Error, TaskState::Missed) => Some(TaskReason::RunMissed),
+            _ => Some(self.stored_cause(field).map_or_else(|| classify_text_of_0_2_0(self, field), |it| it.reason)),
+        }
+    }
+
+    fn stored_cause(&self, field: Field) -> Option<TaskCause> {
+        let (sum, rest) = self.annotations.labels.get(field.label())?.split_once(':')?;
+        let (name, volume) = rest.split_once(':')?;
+        (u32::from_str_radix(sum, 16) == Ok(checksum(field.text(self))))
+            .then(|| TaskCause { reason: TaskReason::from_name(name), volume: volume.to_owned() })
+    }
+
+    fn store_cause(&mut self, field: Field, cause: Option<TaskCause>) {
+        if let Some(TaskCause { reason, volume }) = cause.filter(|_| !field.text(self).is_empty()) {
+            let value = format!("{:x}:{}:{volume}", checksum(field.text(self)), reason.name());
+            self.annotations.labels.insert(field.label().to_owned(), value);
+        }
+        self.remove_void_reasons();
+    }
+
+    fn remove_void_reasons(&mut self) {
+        for field in Field::ALL {
+            if self.stored_cause(field).is_none() {
+                self.annotations.labels.remove(field.label());
+            }
+        }
+    }
+}
+
+fn checksum(text: &str) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(text.as_bytes());
+    crc.sum()
+}
+
+/// **The only function that decides by a task's error text.** It is for tasks whose node or leader ran 0.2.0 or earlier, and so
+/// stored no reason. Add no newer wording here.
+fn classify_text_of_0_2_0(task: &Task, field: Field) -> TaskReason {
+    let text = field.text(task);
+    let is_oom_killed = task.status.container.as_ref().is_some_and(|container| container.oom_killed);
+    match (field, task.state()) {
+        (Field::WaitsFor, _) => TaskReason::DependencyPending,
+        (Field::WaitsOut, _) => match text.strip_prefix("stays on its drained node: ") {
+            Some(rest) if rest.starts_with("the next task has no address") => TaskReason::NoAddress,
+            Some(rest) if rest.starts_with("its volumes are being copied") => TaskReason::VolumeOperation,
+            Some("another slot of the service is moving") => TaskReason::VolumeOperation,
+            Some(_) => TaskReason::DrainBlocked,
+            None if task.state() == TaskState::Running => TaskReason::UpdateDeferred,
+            None => TaskReason::PreviousTask,
+        },
+        (_, TaskState::Pending) if text.contains("no suitable node") => TaskReason::NoSuitableNode,
+        (_, TaskState::Pending) if text.ends_with("`skep volume ps`") => TaskReason::VolumeOperation,
+        (_, TaskState::Pending) if text.starts_with("waits until task") => TaskReason::PreviousTask,
+        _ if text.starts_with("not changed yet: its files: ") => TaskReason::FilesNotUpdated,
+        _ if text.starts_with(NOT_ADJUSTED) => TaskReason::SettingsNotUpdated,
+        _ if text.starts_with("task: unhealthy container") => TaskReason::Unhealthy,
+        _ if text.starts_with("its post_start hooks have not ended") => TaskReason::HookRunning,
+        _ if text.ends_with(MACHINE_WENT_DOWN) => TaskReason::MachineDown,
+        _ if text.ends_with(LEASE_EXPIRED) => TaskReason::LeaseExpired,
+        (_, TaskState::Failed) if is_oom_killed => TaskReason::OutOfMemory,
+        _ if text.starts_with("task: non-zero exit") => TaskReason::Exited,
+        _ => TaskReason::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn task(state: TaskState, err: &str) -> Task {
+        Task { status: TaskStatus { state, err: err.into(), ..TaskStatus::default() }, ..Task::default() }
+    }
+
+    #[test]
+    fn every_reason_is_stored_whatever_its_text_says_and_is_documented() {
+        for &reason in TaskReason::ALL {
+            let stored = crate::api::Task::from(task(TaskState::Failed, "").with_error(reason, MACHINE_WENT_DOWN));
+            assert_eq!(Task::from(stored).reason(), Some(reason));
+            let row = format!("| `{}` |", reason.name());
+            assert!(include_str!("../../../docs/reference/tasks.md").contains(&row), "{row}");
+        }
+    }
+
+    #[test]
+    fn a_reason_is_void_after_an_old_leader_changes_the_text() {
+        let mut task = task(TaskState::Pending, "").with_error(TaskReason::DataUnavailable, "lost");
+        task.status.err = "no suitable node".into();
+        assert_eq!(task.reason(), Some(TaskReason::NoSuitableNode));
+        task.status.err.clear();
+        assert_eq!(task.reason(), None);
+    }
+
+    #[test]
+    fn reasons_cause_no_assignment_and_leave_nothing_in_a_healthy_task() {
+        let healthy = task(TaskState::Preparing, "");
+        let waiting = healthy.clone().with_waits_for(TaskReason::DependencyFailed, "db");
+        let mut waiting = waiting.with_error(TaskReason::ImageUnavailable, "timeout");
+        assert!(waiting.assignment_fields() == healthy.assignment_fields());
+        waiting.set_status(healthy.to_report());
+        assert_eq!(waiting.reason(), Some(TaskReason::DependencyFailed));
+        assert_eq!(waiting.without_waits(), healthy);
+    }
+
+    #[test]
+    fn errors_of_0_2_0_are_classified() {
+        for (state, text, name) in [
+            (TaskState::Failed, "task: non-zero exit (255): stopped: its machine went down", "machine-down"),
+            (TaskState::Failed, "task: stopped: nobody has said in time that it may go on", "lease-expired"),
+            (TaskState::Failed, "task: unhealthy container: stopped: its machine went down", "unhealthy"),
+            (TaskState::Running, "not changed yet: its files: bad template", "files-not-updated"),
+            (TaskState::Running, "not changed yet: memory in use", "settings-not-updated"),
+            (TaskState::Pending, "waits for the move of volume a: see `skep volume ps`", "volume-operation"),
+            (TaskState::Rejected, "anything else", "unknown"),
+        ] {
+            assert_eq!(task(state, text).reason().map(TaskReason::name), Some(name));
+        }
+    }
+}
