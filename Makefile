@@ -179,11 +179,14 @@ test-vm: deps compiled ## virtual machines by name, or tests in one: make test-v
 fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
 	PROPTEST_CASES=$(or $(CASES),100000) $(RUN_TESTS) --lib -- hostile fuzz_tests no_archive no_bytes tests::properties
 
-check: ## format, lints of Rust, shell and Python, documentation; changes nothing
+NODE_LINTERS := $(TARGET)/tools/lint/node_modules
+check: ## format, lints of Rust, shell, Python and JavaScript, the dashboard's types, documentation; changes nothing
 	$(CARGO) fmt --all --check
 	@.ci/deps check
 	$(TOOLS) shellcheck $(SCRIPTS)
 	$(TOOLS) pyflakes3 tests/clients
+	NODE_PATH="$(NODE_LINTERS)" $(TOOLS) "$(NODE_LINTERS)/.bin/eslint" --max-warnings 0 -c tests/lint/eslint.config.js cli/dashboard tests
+	$(TOOLS) "$(NODE_LINTERS)/.bin/tsc" -p cli/dashboard
 	clippy-driver --version
 	@$(MAKE) --no-print-directory compiled
 	@{ $(COMPILE) -q --message-format json $(EVERYTHING); $(COMPILE) -q --message-format json --test e2e --test missing_modules; } \
@@ -193,7 +196,7 @@ check: ## format, lints of Rust, shell and Python, documentation; changes nothin
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check
 
-bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, releases, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, volumes (MIB=1024), install (after make dist; needs mmdebstrap)
+bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, releases, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, status, volumes (MIB=1024), install (after make dist; needs mmdebstrap)
 	$(CARGO) build --locked -p skep-tests --bin skep-bench
 	$(BUILD) -p skep-cli -p skep-engine --example writes
 	@# Apart: the tests of net want another tokio, with which all else would be compiled again.

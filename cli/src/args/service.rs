@@ -476,12 +476,32 @@ pub(crate) struct Inspect {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] SERVICE|TASK")]
 pub(crate) struct Logs {
+    /// Flags shared with `stack logs`.
+    #[command(flatten)]
+    pub flags: LogFlags,
+    /// The service or task
+    #[arg(value_name = "SERVICE|TASK")]
+    pub service: String,
+}
+
+/// Flags of `service logs` and `stack logs`.
+#[derive(Debug, Args)]
+pub(crate) struct LogFlags {
     /// Show extra details provided to logs
     #[arg(long)]
     pub details: bool,
+    /// Take the pattern of --grep as plain text
+    #[arg(short = 'F', long, requires = "grep")]
+    pub fixed_strings: bool,
     /// Follow log output
     #[arg(short, long)]
     pub follow: bool,
+    /// Only show lines that match a regular expression
+    #[arg(long, value_name = "pattern")]
+    pub grep: Option<String>,
+    /// Let --grep match upper and lower case
+    #[arg(short, long, requires = "grep")]
+    pub ignore_case: bool,
     /// Do not map IDs to Names in output
     #[arg(long)]
     pub no_resolve: bool,
@@ -504,11 +524,8 @@ pub(crate) struct Logs {
     #[arg(short, long)]
     pub timestamps: bool,
     /// Show logs before a timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m")
-    #[arg(long, value_name = "string", conflicts_with_all = ["follow", "tail"])]
+    #[arg(long, value_name = "string", conflicts_with = "follow")]
     pub until: Option<String>,
-    /// The service or task
-    #[arg(value_name = "SERVICE|TASK")]
-    pub service: String,
 }
 
 /// `service exec`

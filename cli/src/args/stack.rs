@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use skep_common::duration;
 
-use super::service::WaitLimits;
+use super::service::{LogFlags, WaitLimits};
 use super::{ListFlags, TaskListFlags};
 
 /// `stack …`
@@ -21,6 +21,8 @@ pub(crate) enum Command {
     Diff(Diff),
     /// List the releases of a stack
     History(History),
+    /// Fetch the logs of all services of a stack
+    Logs(Logs),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(List),
@@ -63,6 +65,18 @@ pub(crate) struct DeployFlags {
     /// Query the registry to resolve image digest and supported platforms ("always", "changed", "never")
     #[arg(long, value_name = "string", default_value = "always")]
     pub resolve_image: String,
+}
+
+/// `stack logs`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] STACK")]
+pub(crate) struct Logs {
+    /// Flags shared with `service logs`.
+    #[command(flatten)]
+    pub flags: LogFlags,
+    /// The stack
+    #[arg(value_name = "STACK")]
+    pub stack: String,
 }
 
 /// `stack config`

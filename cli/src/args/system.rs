@@ -13,13 +13,15 @@ use crate::parse::{listen, options};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Check this host's firewall and system limits for problems
+    /// Check this host's agent, firewall and system limits for problems
     Check(Check),
     /// Show disk usage
     Df(Df),
     /// Connect the standard streams to the Engine API (for docker -H ssh://HOST)
     #[command(override_usage = "[OPTIONS]")]
     DialStdio,
+    /// Show what the agent waits for, without secrets, for a bug report
+    Dump(Dump),
     /// Get real time events from this host and its swarm
     Events(Events),
     /// Stop all containers until the next boot (for init systems)
@@ -28,6 +30,9 @@ pub(crate) enum Command {
     Info(Info),
     /// Install this binary with its systemd units, and prepare the host
     Install(Install),
+    /// Manage the logs of removed tasks
+    #[command(subcommand, override_usage = "COMMAND")]
+    LogArchive(super::log_archive::Command),
     /// Remove unused data
     Prune(Prune),
     /// Stop all containers and remove skep from this host
@@ -83,6 +88,15 @@ pub(crate) struct Check {
     /// Format output using a custom template: 'json', or a Go template
     #[arg(long, value_name = "string")]
     pub format: Option<String>,
+}
+
+/// `system dump`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS]")]
+pub(crate) struct Dump {
+    /// Write to a file, instead of STDOUT
+    #[arg(short, long, value_name = "file")]
+    pub output: Option<std::path::PathBuf>,
 }
 
 /// `system df`
@@ -205,6 +219,9 @@ pub(crate) struct Agent {
     /// Serve /metrics and /health over plain HTTP at ADDRESS:PORT or unix://PATH
     #[arg(long, value_name = "address", value_parser = listen::parse_metrics_address)]
     pub metrics: Option<MetricsAddress>,
+    /// Time without progress after which the agent counts as hung (default: 1m; 0 turns restarts off)
+    #[arg(long, value_name = "duration", env = "SKEP_WATCHDOG_TIMEOUT")]
+    pub watchdog_timeout: Option<String>,
     /// What this node advertises to the swarm.
     #[command(flatten)]
     pub advertised: AdvertisedFlags,

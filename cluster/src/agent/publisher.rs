@@ -18,7 +18,7 @@ use tracing::Instrument;
 
 use super::{AgentConfig, LocalTasks, ManagerLink, tunnel};
 use crate::api::log_broker_client::LogBrokerClient;
-use crate::api::{ListenSubscriptionsRequest, PublishLogsMessage};
+use crate::api::{ListenSubscriptionsRequest, LogSearch, PublishLogsMessage};
 use crate::env::Clock;
 use crate::executor::{Executor, ExecutorError};
 use crate::model::{BrokerRequest, LogBatch, LogOptions, NodeId, TaskId, TaskLine};
@@ -83,12 +83,13 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
                     token.cancel();
                 }
             }
-            BrokerRequest::Read { id, task_ids, options } => {
+            BrokerRequest::Read { id, task_ids, options, search } => {
                 let token = open.entry(id.clone()).or_default().clone();
                 let publisher = publisher.clone();
                 let span = tracing::info_span!("logs", subscription.id = id);
                 let sent = async move {
-                    token.run_until_cancelled_owned(publish_task_logs(&publisher, &id, &task_ids, &options)).await;
+                    let batches = read_logs(&publisher, &task_ids, &options, search);
+                    token.run_until_cancelled_owned(publish_task_logs(&publisher, &id, batches)).await;
                     id
                 };
                 sending.spawn(sent.instrument(span));
@@ -113,20 +114,21 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
     Ok(())
 }
 
-async fn publish_task_logs(publisher: &Publisher, id: &str, task_ids: &[TaskId], options: &LogOptions) {
+async fn publish_task_logs(publisher: &Publisher, id: &str, batches: Batches) {
     let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     let mut client = publisher.client.clone();
     let mut sending = std::pin::pin!(client.publish_logs(ReceiverStream::new(receiver)));
     // Stop reading as soon as the leader ends the call, even if the containers print nothing more.
     let sent = tokio::select! {
         sent = &mut sending => sent,
-        () = read_logs_into_channel(publisher, id, task_ids, options, sender) => sending.await,
+        () = send_batches(id, batches, sender) => sending.await,
     };
     if let Err(status) = sent {
         tracing::debug!(error = %status.message(), "cannot send task logs to the leader");
     }
 }
 
+type Batches = BoxStream<'static, Vec<Result<TaskLine, ExecutorError>>>;
 type Lines = BoxStream<'static, Result<TaskLine, ExecutorError>>;
 
 /// Merges the lines of several tasks by timestamp. Every stream must be finite.
@@ -150,28 +152,33 @@ fn merge_by_time(streams: Vec<Lines>) -> impl Stream<Item = Result<TaskLine, Exe
     })
 }
 
-async fn read_logs_into_channel(
-    publisher: &Publisher,
-    id: &str,
-    task_ids: &[TaskId],
-    options: &LogOptions,
-    sender: mpsc::Sender<PublishLogsMessage>,
-) {
+fn read_logs(publisher: &Publisher, task_ids: &[TaskId], options: &LogOptions, search: Option<LogSearch>) -> Batches {
+    let tasks: Vec<_> = task_ids.iter().filter_map(|id| publisher.tasks.get(id)).collect();
+    if let Some(found) = search.and_then(|search| publisher.executor.search_logs(&search, &tasks, options)) {
+        let batches = found.map(|batch| match batch {
+            Ok(messages) => messages.into_iter().map(|message| Ok(message.into())).collect(),
+            Err(error) => vec![Err(error)],
+        });
+        return batches.boxed();
+    }
     let mut streams = Vec::new();
-    for task in task_ids.iter().filter_map(|id| publisher.tasks.get(id)) {
+    for task in tasks {
         let node_id = publisher.node_id.clone();
         let stream = publisher.executor.controller(&task).logs(options);
         let named = stream.map(move |line| {
             let (service_id, task_id) = (task.service_id.clone(), task.id.clone());
-            line.map(|line| TaskLine { service_id, task_id, node_id: node_id.clone(), line })
+            line.map(|line| TaskLine { service_id, task_id, node_id: node_id.clone(), line, origin: None })
         });
         streams.push(named.boxed());
     }
+    let lines = if options.follow { select_all(streams).boxed() } else { merge_by_time(streams).boxed() };
+    lines.ready_chunks(LINES_PER_MESSAGE).boxed()
+}
+
+async fn send_batches(id: &str, mut batches: Batches, sender: mpsc::Sender<PublishLogsMessage>) {
     let answer = |lines, end| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end });
     let mut error = String::new();
-    let lines = if options.follow { select_all(streams).boxed() } else { merge_by_time(streams).boxed() };
-    let mut chunks = lines.ready_chunks(LINES_PER_MESSAGE);
-    while let Some(chunk) = chunks.next().await {
+    while let Some(chunk) = batches.next().await {
         let mut lines = Vec::new();
         for line in chunk {
             match line {
@@ -179,7 +186,7 @@ async fn read_logs_into_channel(
                 Err(reason) => error = reason.to_string(),
             }
         }
-        if !lines.is_empty() && sender.send(answer(lines, None)).await.is_err() {
+        if sender.send(answer(lines, None)).await.is_err() {
             return;
         }
     }

@@ -8,7 +8,6 @@ use futures::{StreamExt, TryStreamExt};
 use skep_common::ErrorKind;
 use tonic::Request;
 
-use super::runs::list_job_runs;
 use super::updates::{abort_update, promote_canary, rollback_error, start_rollback, with_new_spec};
 use super::{ControlService, Stream, logins, out_of_sequence_error, refs, spec};
 use crate::allocator;
@@ -21,12 +20,13 @@ use crate::api::{
 };
 use crate::chunking;
 use crate::error::Error;
-use crate::logs::LogOutput;
+use crate::logs::{LogOutput, LogTarget};
 use crate::model::calendar::timetable::Timetable;
 use crate::model::{
     LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, RoutePort, Schedule,
     Service, ServiceSpec, Task,
 };
+use crate::store::runs::list_job_runs;
 use crate::store::{View, create, update};
 
 /// The state schema version from which managers support a maximum restart delay.
@@ -191,20 +191,6 @@ impl ControlService {
 
     pub(super) async fn service_logs(&self, request: ServiceLogsRequest) -> Result<Stream<ServiceLogsResponse>, Error> {
         let view = self.read_linearizable_view().await?;
-        let target = match refs::resolve_service(&view, &request.r#ref) {
-            Ok(service) => service.id.to_string(),
-            // In SERVICE.SLOT, the number is not the prefix of a task ID.
-            Err(_) if request.r#ref.split_once('.').is_some_and(|(_, slot)| slot.parse::<u64>().is_ok()) => {
-                latest_task_in_slot(&view, &request.r#ref)
-                    .ok_or_else(|| Error::not_found(format!("no such task or service: {}", request.r#ref)))?
-            }
-            Err(no_service) => match refs::resolve_task(&view, &request.r#ref) {
-                Ok(task) => task.id.to_string(),
-                Err(_) if no_service.kind() != ErrorKind::NotFound => return Err(no_service),
-                Err(_) => latest_task_in_slot(&view, &request.r#ref)
-                    .ok_or_else(|| Error::not_found(format!("no such task or service: {}", request.r#ref)))?,
-            },
-        };
         let options = LogOptions::from(&request);
         let last = request.last_ns.into_iter().map(|(task, time)| (task.as_str().into(), time)).collect();
         let written = |said| match said {
@@ -214,7 +200,19 @@ impl ControlService {
             }
             LogOutput::Notice(notice) => ServiceLogsResponse { notice, ..ServiceLogsResponse::default() },
         };
-        Ok(self.logs.service_logs(&target, options, last)?.map_ok(written).boxed())
+        let resolved = resolve_service_or_task(&view, &request.r#ref);
+        let Some(search) = request.search else {
+            return Ok(self.logs.service_logs(&resolved?, options, last)?.map_ok(written).boxed());
+        };
+        let target = match (&search.stack, resolved) {
+            (Some(stack), _) if stack.is_empty() => return Err(Error::bad_argument("the stack's name is empty")),
+            (Some(stack), _) => LogTarget::Stack(stack.clone()),
+            (None, Err(error)) if error.kind() == ErrorKind::NotFound => LogTarget::Removed(request.r#ref),
+            (None, resolved) => LogTarget::Id(resolved?),
+        };
+        let first =
+            futures::stream::iter([Ok(ServiceLogsResponse { searches: true, ..ServiceLogsResponse::default() })]);
+        Ok(first.chain(self.logs.search_logs(target, options, last, search).map_ok(written)).boxed())
     }
 
     /// Validates a service that is to be created, and allocates its endpoint. For `peers`, see [`Self::check_routes`].
@@ -356,6 +354,24 @@ fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
     let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in_slot_or_node(view, task, slot));
     let latest = tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
     Some(latest.id.to_string())
+}
+
+/// The ID of the service or task whose logs `reference` names.
+fn resolve_service_or_task(view: &View, reference: &str) -> Result<String, Error> {
+    let in_slot = || {
+        latest_task_in_slot(view, reference)
+            .ok_or_else(|| Error::not_found(format!("no such task or service: {reference}")))
+    };
+    match refs::resolve_service(view, reference) {
+        Ok(service) => Ok(service.id.to_string()),
+        // In SERVICE.SLOT, the number is not the prefix of a task ID.
+        Err(_) if reference.split_once('.').is_some_and(|(_, slot)| slot.parse::<u64>().is_ok()) => in_slot(),
+        Err(no_service) => match refs::resolve_task(view, reference) {
+            Ok(task) => Ok(task.id.to_string()),
+            Err(_) if no_service.kind() != ErrorKind::NotFound => Err(no_service),
+            Err(_) => in_slot(),
+        },
+    }
 }
 
 pub(super) fn apply_spec_update(

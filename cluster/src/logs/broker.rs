@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::reader::{DEPTH, Lines, Reader, SubscriptionEvent};
+use super::target::LogTarget;
 use super::tunnels::{Parts, PendingTunnel};
 use crate::api::{
     self, ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage, TunnelPart,
@@ -45,7 +46,7 @@ pub(super) struct Listener {
 /// The service; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogBroker {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 pub(super) struct Shared {
@@ -96,14 +97,32 @@ impl LogBroker {
         options: LogOptions,
         last: BTreeMap<TaskId, i64>,
     ) -> Result<Lines, Error> {
-        let view = self.shared.store.view();
-        if !view.services().contains_key(target) && !view.tasks().contains_key(target) {
-            return Err(Error::not_found(format!("no such task or service: {target}")));
+        let target = LogTarget::Id(target.to_owned());
+        if !target.exists(&self.shared.store.view()) {
+            return Err(target.not_found_error());
         }
+        Ok(self.spawn_reader(Reader::new(self.shared.clone(), target, options, last, None)))
+    }
+
+    /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks. If neither the store nor a node
+    /// knows the target, the stream yields that error.
+    pub(crate) fn search_logs(
+        &self,
+        target: LogTarget,
+        options: LogOptions,
+        last: BTreeMap<TaskId, i64>,
+        search: api::LogSearch,
+    ) -> Lines {
+        let references = target.references(&self.shared.store.view());
+        let last_ns = last.iter().map(|(task, time)| (task.to_string(), *time)).collect();
+        let search = api::LogSearch { references, last_ns, ..search };
+        self.spawn_reader(Reader::new(self.shared.clone(), target, options, last, Some(search)))
+    }
+
+    fn spawn_reader(&self, reader: Reader) -> Lines {
         let (output, receiver) = mpsc::channel(DEPTH);
-        let reader = Reader::new(self.shared.clone(), target, options, last);
         self.shared.streams.spawn(reader.stream_merged_logs(output));
-        Ok(Box::pin(ReceiverStream::new(receiver)))
+        Box::pin(ReceiverStream::new(receiver))
     }
 
     /// The request channel to a node whose agent is listening.
@@ -256,13 +275,14 @@ impl LogBroker {
             self.fail_unsupported_tunnel(node, &subscription);
             let reader = self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(gone)?;
             unfinished.get_or_insert_with(|| reader.clone());
-            // A node speaks for its own tasks only.
+            // A node speaks for its own tasks only. Only the node knows its removed ones.
             let view = self.shared.store.view();
-            lines.retain(|line| view.tasks().get(&line.task_id).is_some_and(|task| task.node_id == *node));
+            lines.retain(|line| {
+                view.tasks().get(&line.task_id).map_or(line.origin.is_some(), |task| task.node_id == *node)
+            });
             lines.iter_mut().for_each(|line| line.node_id = node.clone());
-            if !lines.is_empty() {
-                reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| gone())?;
-            }
+            // An empty batch shows that a search makes progress.
+            reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| gone())?;
             if let Some(error) = end {
                 *unfinished = None;
                 reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| gone())?;

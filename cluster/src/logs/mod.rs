@@ -2,10 +2,14 @@
 
 mod broker;
 mod reader;
+#[cfg(test)]
+mod search_tests;
+mod target;
 mod tunnels;
 
 pub(crate) use broker::LogBroker;
 #[cfg(test)]
 pub(crate) use broker::NODE_DEPTH;
 pub(crate) use reader::LogOutput;
+pub(crate) use target::LogTarget;
 pub(crate) use tunnels::Parts;

@@ -2,6 +2,8 @@
 //!
 //! Existing lines come first, in time order: a line is held until every subscribed node has sent a later one, or has
 //! finished. With `follow`, new lines are then passed on as they arrive.
+//!
+//! A search asks every node for the existing lines, because the store does not say where removed tasks ran.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -14,8 +16,10 @@ use skep_common::ErrorKind;
 use tokio::sync::mpsc;
 
 use super::broker::{Listener, Shared};
+use super::target::LogTarget;
+use crate::api::LogSearch;
 use crate::error::Error;
-use crate::model::{BrokerRequest, LogOptions, NodeId, TaskId, TaskLine, TaskState};
+use crate::model::{BrokerRequest, LogOptions, NodeId, Task, TaskId, TaskLine, TaskState};
 use crate::store::View;
 
 /// Capacity, in messages, of the channels to a reader and from each node. A slow reader applies backpressure to the
@@ -27,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a node to connect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this many polls without a sign of progress, a search continues without the node.
+const SILENT_POLLS_MAX: u32 = 30;
+const SILENT_POLLS_MAX_IF_DOWN: u32 = 1;
 /// Maximum number of lines per batch.
 const BATCH: usize = 512;
 
@@ -64,13 +71,21 @@ struct Subscription {
     waiting: VecDeque<TaskLine>,
     /// The subscription has ended.
     over: bool,
+    /// Polls for which the reader has waited for this node.
+    silent_polls: u32,
 }
 
 /// One reader.
 pub(super) struct Reader {
     shared: Arc<Shared>,
-    /// Id of a service or of a task.
-    target: String,
+    target: LogTarget,
+    search: Option<LogSearch>,
+    /// The nodes that a search has yet to ask.
+    unasked_nodes: BTreeSet<NodeId>,
+    /// Nodes whose absence is only a warning: a plain read of a service does not depend on nodes without its tasks.
+    optional_nodes: BTreeSet<NodeId>,
+    /// The store or a node knows the target.
+    is_found: bool,
     options: LogOptions,
     /// All existing lines have been sent: new ones are passed on at once.
     live: bool,
@@ -110,20 +125,47 @@ async fn next_event(open: &mut BTreeMap<String, Subscription>) -> (String, Subsc
     .await
 }
 
+fn is_assigned(task: &Task) -> bool {
+    task.state() >= TaskState::Assigned && !task.node_id.is_empty()
+}
+
 impl Reader {
-    pub(super) fn new(shared: Arc<Shared>, target: &str, options: LogOptions, last: BTreeMap<TaskId, i64>) -> Self {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        target: LogTarget,
+        options: LogOptions,
+        last: BTreeMap<TaskId, i64>,
+        search: Option<LogSearch>,
+    ) -> Self {
         let now = shared.surroundings.clock.instant();
         let view = shared.store.view();
-        let tasks = view.tasks_of_service(target).chain(view.tasks().get(target));
-        let earlier = tasks.filter(|task| task.state() >= TaskState::Starting).map(|task| task.id.clone()).collect();
+        let tasks = target.tasks(&view);
+        let earlier =
+            tasks.iter().filter(|task| task.state() >= TaskState::Starting).map(|task| task.id.clone()).collect();
+        let (mut unasked_nodes, mut optional_nodes) = (BTreeSet::new(), BTreeSet::new());
+        if let Some(search) = &search {
+            let hosts: BTreeSet<NodeId> =
+                tasks.iter().filter(|task| is_assigned(task)).map(|task| task.node_id.clone()).collect();
+            unasked_nodes.clone_from(&hosts);
+            if !target.is_task(&view) {
+                unasked_nodes.extend(view.nodes().values().map(|node| node.id.clone()));
+            }
+            if matches!(target, LogTarget::Id(_)) && search.pattern.is_none() {
+                optional_nodes = &unasked_nodes - &hosts;
+            }
+        }
         Self {
+            search,
+            unasked_nodes,
+            optional_nodes,
+            is_found: target.exists(&view),
             shared,
             earlier,
             patient_until: now + RECONNECT_TIMEOUT,
             awaits: false,
             early: Vec::new(),
             look_at: now + POLL_INTERVAL,
-            target: target.to_owned(),
+            target,
             options,
             live: false,
             asked: BTreeSet::new(),
@@ -140,7 +182,11 @@ impl Reader {
         loop {
             self.poll_subscriptions();
             let view = watch.borrow_and_update().clone();
-            let gone = self.subscribe_new_tasks(&view);
+            if self.search.is_some() && !self.live {
+                self.ask_nodes_to_search(&view);
+            } else {
+                self.subscribe_new_tasks(&view);
+            }
             drop(view);
             if let Some(said) = self.take_output() {
                 if output.send(Ok(said)).await.is_err() {
@@ -149,7 +195,7 @@ impl Reader {
                 continue;
             }
             let idle = self.open.is_empty() && !self.awaits;
-            if idle && (!self.options.follow || gone) {
+            if idle && (!self.options.follow || !self.target.exists(&self.shared.store.view())) {
                 break;
             }
             if idle && !self.live {
@@ -169,8 +215,17 @@ impl Reader {
             }
         }
         self.close_subscriptions();
-        let told = self.options.follow;
-        let reasons: Vec<String> = self.missing.into_values().filter(|_| !told).chain(ended).collect();
+        // The others have been sent as notices.
+        self.missing.retain(|node, _| !self.options.follow && !self.optional_nodes.contains(node));
+        let mut reasons: Vec<String> = self.missing.into_values().chain(ended).collect();
+        if !self.is_found {
+            let error = self.target.not_found_error();
+            if reasons.is_empty() {
+                let _ = output.send(Err(error)).await;
+                return;
+            }
+            reasons.push(format!("on the other nodes, {error}"));
+        }
         if !reasons.is_empty() {
             let reason = format!("incomplete log stream: {}", reasons.join("; "));
             // The reader may have hung up.
@@ -178,20 +233,44 @@ impl Reader {
         }
     }
 
-    /// Subscribes to tasks that have no subscription yet. Returns true if the target no longer exists.
-    fn subscribe_new_tasks(&mut self, view: &View) -> bool {
-        let target = self.target.as_str();
-        let single = view.tasks().get(target);
+    /// Asks each node once for the existing lines.
+    fn ask_nodes_to_search(&mut self, view: &View) {
+        if self.unasked_nodes.is_empty() {
+            return;
+        }
+        // For nodes that cannot search. There, a task that the client has lines of continues in the live phase.
+        let mut tasks: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
+        for task in self.target.tasks(view).into_iter().filter(|task| !self.last.contains_key(&task.id)) {
+            tasks.entry(task.node_id.clone()).or_default().push(task.id.clone());
+        }
+        let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
+        for node in std::mem::take(&mut self.unasked_nodes) {
+            let is_up = view.nodes().get(&node).is_some_and(|node| !node.is_down());
+            let listener = self.shared.lock_node_listeners().get(&node).cloned();
+            let task_ids = tasks.remove(&node).unwrap_or_default();
+            if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, None, &task_ids)) {
+                continue;
+            }
+            if is_patient && is_up {
+                self.unasked_nodes.insert(node);
+            } else {
+                self.record_missing_node_logs(&node, "is not available");
+            }
+        }
+        self.awaits = !self.unasked_nodes.is_empty();
+    }
+
+    /// Subscribes to tasks that have no subscription yet.
+    fn subscribe_new_tasks(&mut self, view: &View) {
         let mut wanted: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
-        for task in view.tasks_of_service(target).chain(single) {
-            if task.state() >= TaskState::Assigned && !task.node_id.is_empty() && !self.asked.contains(&task.id) {
+        for task in self.target.tasks(view) {
+            if is_assigned(task) && !self.asked.contains(&task.id) {
                 // One that does not run yet is asked for again when its subscription ends, which another would keep open.
                 let is_alone = self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
-                let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then_some(&task.id));
+                let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then(|| task.id.clone()));
                 wanted.entry(key).or_default().push(task.id.clone());
             }
         }
-        let gone = single.is_none() && !view.services().contains_key(target);
         let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
         self.awaits = false;
         for ((node, last, _), task_ids) in wanted {
@@ -209,7 +288,6 @@ impl Reader {
                 self.asked.extend(task_ids);
             }
         }
-        gone
     }
 
     /// Subscribes to one node, resuming after `last` if set. Returns false if the node is not listening.
@@ -224,11 +302,20 @@ impl Reader {
         let id = self.shared.surroundings.chance.id();
         let mut options = LogOptions { follow: self.live, ..self.options.clone() };
         if let Some(last) = last {
-            (options.tail, options.since_ns) = (None, last.saturating_add(1));
+            (options.tail, options.since_ns) = (None, last.saturating_add(1).max(options.since_ns));
         } else if self.live && !task_ids.iter().any(|id| self.earlier.contains(id)) {
             options.tail = None;
         }
-        let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options };
+        let search = match &self.search {
+            // Following needs only the pattern.
+            Some(search) if self.live => search.pattern.is_some().then(|| LogSearch {
+                pattern: search.pattern.clone(),
+                ignore_case: search.ignore_case,
+                ..LogSearch::default()
+            }),
+            search => search.clone(),
+        };
+        let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options, search };
         let (sender, news) = mpsc::channel(DEPTH);
         self.shared.lock_subscription_readers().insert(id.clone(), sender);
         if listener.sender.try_send(Ok(order.into())).is_err() {
@@ -247,6 +334,7 @@ impl Reader {
             news,
             waiting: VecDeque::new(),
             over: false,
+            silent_polls: 0,
         };
         self.open.insert(id, open);
         true
@@ -256,7 +344,11 @@ impl Reader {
     fn record_missing_node_logs(&mut self, node: &NodeId, reason: &str) {
         if !self.missing.contains_key(node) {
             let reason = format!("node {} {reason}", self.shared.node_display_name(node));
-            self.notices.extend(self.options.follow.then(|| reason.clone()));
+            if self.optional_nodes.contains(node) && !self.live {
+                self.notices.push(format!("{reason}; it may have logs of removed tasks"));
+            } else if self.options.follow {
+                self.notices.push(reason.clone());
+            }
             self.missing.insert(node.clone(), reason);
         }
     }
@@ -269,7 +361,7 @@ impl Reader {
         let mut lines = Vec::new();
         while lines.len() < BATCH {
             self.open.retain(|_, open| !open.over || !open.waiting.is_empty());
-            if !self.live && self.open.values().any(|open| open.waiting.is_empty()) {
+            if !self.live && (self.awaits || self.open.values().any(|open| open.waiting.is_empty())) {
                 break;
             }
             let first = |open: &&mut Subscription| open.waiting.front().map(|line| line.line.timestamp_ns);
@@ -283,12 +375,20 @@ impl Reader {
     fn handle_subscription_event(&mut self, id: &str, news: SubscriptionEvent) {
         let Some(open) = self.open.get_mut(id) else { return };
         match news {
-            SubscriptionEvent::Lines(lines) => {
-                for TaskLine { task_id, line, .. } in &lines {
-                    let last = self.last.entry(task_id.clone()).or_insert(line.timestamp_ns);
-                    *last = line.timestamp_ns.max(*last);
+            SubscriptionEvent::Lines(mut lines) => {
+                open.silent_polls = 0;
+                self.is_found |= !lines.is_empty();
+                let Some(search) = &self.search else {
+                    lines.retain(|line| line.origin.is_none());
+                    return self.queue_lines(id, lines);
+                };
+                // `until` can be applied here, unless the node has cut the tail before.
+                let needs_node = search.pattern.is_some() || search.until_ns.is_some() && self.options.tail.is_some();
+                if needs_node && lines.iter().any(|line| line.origin.is_none()) {
+                    return self.abandon_subscription(id, "is too old to filter logs: upgrade it");
                 }
-                open.waiting.extend(lines);
+                lines.retain(|line| search.until_ns.is_none_or(|until| line.line.timestamp_ns <= until));
+                self.queue_lines(id, lines);
             }
             SubscriptionEvent::Done(error) => {
                 open.over = true;
@@ -305,6 +405,24 @@ impl Reader {
         }
     }
 
+    /// A line without data only says how far a task's log has been searched.
+    fn queue_lines(&mut self, id: &str, lines: Vec<TaskLine>) {
+        for TaskLine { task_id, line, .. } in lines.iter().filter(|it| it.line.timestamp_ns != 0) {
+            let last = self.last.entry(task_id.clone()).or_insert(line.timestamp_ns);
+            *last = line.timestamp_ns.max(*last);
+        }
+        if let Some(open) = self.open.get_mut(id) {
+            open.waiting.extend(lines.into_iter().filter(|it| !it.line.data.is_empty()));
+        }
+    }
+
+    /// Continues without a node's lines, and does not ask again.
+    fn abandon_subscription(&mut self, id: &str, reason: &str) {
+        let Some(open) = self.open.remove(id) else { return };
+        self.close_subscription(id, &open.node);
+        self.record_missing_node_logs(&open.node, reason);
+    }
+
     /// Periodically checks that subscribed nodes are still connected, and retries tasks that were not running yet.
     fn poll_subscriptions(&mut self) {
         let now = self.shared.surroundings.clock.instant();
@@ -314,6 +432,20 @@ impl Reader {
         self.look_at = now + POLL_INTERVAL;
         for id in std::mem::take(&mut self.early) {
             self.asked.remove(&id);
+        }
+        if self.search.is_some() && !self.live {
+            let (view, mut silent) = (self.shared.store.view(), Vec::new());
+            for (id, open) in
+                self.open.iter_mut().filter(|(_, it)| !it.over && it.waiting.is_empty() && it.news.is_empty())
+            {
+                open.silent_polls += 1;
+                let is_down = view.nodes().get(&open.node).is_none_or(|node| node.is_down());
+                let limit = if is_down { SILENT_POLLS_MAX_IF_DOWN } else { SILENT_POLLS_MAX };
+                if open.silent_polls > limit {
+                    silent.push(id.clone());
+                }
+            }
+            silent.iter().for_each(|id| self.abandon_subscription(id, "does not answer"));
         }
         let lost: Vec<String> = {
             let nodes = self.shared.lock_node_listeners();
@@ -343,17 +475,21 @@ impl Reader {
 
     fn close_subscriptions(&self) {
         for (id, open) in self.open.iter().filter(|(_, open)| !open.over) {
-            self.shared.lock_subscription_readers().remove(id);
-            let order = BrokerRequest::Close { id: id.clone() };
-            let mut nodes = self.shared.lock_node_listeners();
-            let has_it = |listener: &Listener| listener.sender.try_send(Ok(order.into())).is_ok();
-            if !nodes.get(&open.node).is_none_or(has_it)
-                && let Some(listener) = nodes.remove(&open.node)
-            {
-                // A silent task would be followed forever: reset the node's stream, so that only active subscriptions
-                // are renewed.
-                listener.cut.cancel();
-            }
+            self.close_subscription(id, &open.node);
+        }
+    }
+
+    fn close_subscription(&self, id: &str, node: &NodeId) {
+        self.shared.lock_subscription_readers().remove(id);
+        let order = BrokerRequest::Close { id: id.to_owned() };
+        let mut nodes = self.shared.lock_node_listeners();
+        let has_it = |listener: &Listener| listener.sender.try_send(Ok(order.into())).is_ok();
+        if !nodes.get(node).is_none_or(has_it)
+            && let Some(listener) = nodes.remove(node)
+        {
+            // A silent task would be followed forever: reset the node's stream, so that only active subscriptions
+            // are renewed.
+            listener.cut.cancel();
         }
     }
 }

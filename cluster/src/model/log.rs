@@ -1,6 +1,7 @@
 //! Container log lines, log options, and the log broker's requests and responses.
 
 use super::{NodeId, ServiceId, TaskId, TunnelEnd};
+use crate::api::{LogOrigin, LogSearch};
 
 /// Where a container wrote a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +34,8 @@ pub(crate) struct TaskLine {
     pub node_id: NodeId,
     /// The line.
     pub line: LogLine,
+    /// Set by a node that has applied a search.
+    pub origin: Option<LogOrigin>,
 }
 
 /// What part of a container's output is asked for.
@@ -51,7 +54,7 @@ pub struct LogOptions {
 }
 
 /// A request from the log broker to a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) enum BrokerRequest {
     /// Send the logs of some of the node's tasks.
     Read {
@@ -61,6 +64,8 @@ pub(crate) enum BrokerRequest {
         task_ids: Vec<TaskId>,
         /// Selects which logs to send.
         options: LogOptions,
+        /// Filters the lines, and adds those of removed tasks.
+        search: Option<LogSearch>,
     },
     /// Stop sending: the reader has disconnected.
     Close {

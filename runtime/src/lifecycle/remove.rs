@@ -2,11 +2,12 @@
 //!
 //! Order of a removal, so that it can be carried on: config.json → removing.json, or with its
 //! anonymous volumes removing-volumes.json (from here on the container is gone for everyone) →
-//! name → anonymous volumes → directory.
+//! name → anonymous volumes → a task's log to the archive → directory.
 
 use std::fs;
 
 use crate::error::{Error, Result};
+use crate::error_chain::DisplayChain;
 use crate::files;
 use crate::kernel::quota;
 use crate::lifecycle::stop::KILL_TIMEOUT;
@@ -167,6 +168,14 @@ impl Runtime {
                     Err(error) => return Err(error),
                 }
             }
+        }
+        // A removal must work on a full disk, because it is how the disk gets room again.
+        if let Some(record) = &record
+            && let Err(error) = self.archive_task_log(record)
+        {
+            let error = DisplayChain(&error).to_string();
+            tracing::warn!(container.id = %id, error, "cannot archive the task's log; it is deleted with the container");
+            self.journal().record_container_event(record, "log_lost", &[("error", &error)]);
         }
         early_attach::reject_waiting_clients(self.roots(), id);
         self.remove_fallback_exit_state(id);

@@ -1,9 +1,49 @@
-//! Splits a container's output into lines, however it is chunked. Pure.
+//! Splits a container's output into lines, however it is chunked, and joins the parts of long ones. Pure.
 
 use super::LogStream;
+use super::entry::LogEntry;
 
 /// A line longer than this is cut into several entries, bytes.
-const LINE_MAX: usize = 16 << 10;
+pub(super) const LINE_MAX: usize = 16 << 10;
+/// A line longer than this is read as several lines, bytes.
+const JOINED_MAX: usize = 1 << 20;
+
+/// Whether the stream's next entry belongs to the same line.
+pub(super) fn is_continued(entry: &LogEntry) -> bool {
+    entry.line.len() >= LINE_MAX && !entry.line.ends_with(b"\n")
+}
+
+/// Joins the entries into which a long line was cut, up to 1 MiB.
+#[derive(Debug, Default)]
+pub struct LineJoiner {
+    unfinished: [Option<LogEntry>; 2],
+}
+
+impl LineJoiner {
+    /// The line that this entry completes, if any. It has this entry's time.
+    pub fn join(&mut self, mut entry: LogEntry) -> Option<LogEntry> {
+        let is_continued = is_continued(&entry);
+        let unfinished = &mut self.unfinished[entry.stream as usize];
+        if let Some(mut start) = unfinished.take() {
+            start.line.append(&mut entry.line);
+            entry.line = start.line;
+        }
+        if is_continued && entry.line.len() < JOINED_MAX {
+            *unfinished = Some(entry);
+            return None;
+        }
+        Some(entry)
+    }
+
+    /// At the end of a log: a line that was never completed. Each stream may have one.
+    pub fn take_unfinished(&mut self) -> Option<LogEntry> {
+        self.unfinished.iter_mut().find_map(Option::take)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        matches!(self.unfinished, [None, None])
+    }
+}
 
 /// Buffers each stream's incomplete last line.
 #[derive(Debug, Default)]

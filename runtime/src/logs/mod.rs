@@ -14,8 +14,11 @@
 //! | entries as they are written | `entry`, `lines` |
 //! | files that rotate | `file` |
 //! | reading them, also from the end | `reader`, `part` |
+//! | the logs of removed tasks | `archive` |
+//! | searching the logs of many tasks | `search` |
 //! | other machines and programs | `remote` |
 
+pub(crate) mod archive;
 pub(crate) mod attributes;
 pub(crate) mod entry;
 pub(crate) mod file;
@@ -24,6 +27,9 @@ mod options;
 mod part;
 pub(crate) mod reader;
 pub(crate) mod remote;
+pub(crate) mod search;
 pub(crate) mod settings;
+#[cfg(test)]
+mod task_tests;
 
 pub(crate) use entry::LogStream;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use flate2::read::{GzDecoder, MultiGzDecoder};
 use jiff::Timestamp;
 
-use super::file::file_fingerprint;
+use super::file::{file_fingerprint, rotated_paths};
 
 /// The block size for reading backwards, in bytes.
 const BLOCK: u64 = 64 << 10;
@@ -129,6 +129,7 @@ impl LogSegment {
 
     /// From the beginning: there is no other way through a compressed file.
     fn find_tail_forwards(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
+        (&*self.file).rewind()?;
         let mut lines = BufReader::new(Inflated(MultiGzDecoder::new(&*self.file)));
         let (mut starts, mut position, mut line) = (VecDeque::new(), 0, Vec::new());
         let mut ended = false;
@@ -144,7 +145,6 @@ impl LogSegment {
             position += line.len() as u64;
             line.clear();
         }
-        (&*self.file).rewind()?;
         *left = if ended { 0 } else { *left - starts.len() };
         Ok(starts.front().copied().unwrap_or(position))
     }
@@ -155,6 +155,7 @@ impl LogSegment {
     /// The file cannot be read.
     pub(super) fn read_from(&self, start: u64, follow: bool) -> io::Result<SegmentReader> {
         if self.source.is_some() {
+            (&*self.file).rewind()?;
             let mut text = BufReader::new(Inflated(MultiGzDecoder::new(Arc::clone(&self.file))));
             io::copy(&mut (&mut text).take(start), &mut io::sink())?;
             return Ok(SegmentReader::Compressed(Box::new(text)));
@@ -163,6 +164,37 @@ impl LogSegment {
         let length = if follow { u64::MAX } else { self.length.saturating_sub(start) };
         Ok(SegmentReader::Plain(BufReader::new(Arc::clone(&self.file)).take(length)))
     }
+}
+
+/// Opens a log's files, newest first, and stops before the first one that `is_end` accepts.
+///
+/// # Errors
+/// A file cannot be read.
+pub(super) fn open_segments(log: &Path, is_end: impl Fn(&LogSegment) -> bool) -> io::Result<Vec<LogSegment>> {
+    let (mut segments, mut gaps) = (Vec::new(), 0);
+    // In this order, a file that is rotated meanwhile is met again, not missed.
+    for index in 0.. {
+        let [plain, compressed] = rotated_paths(log, index);
+        let found = if index == 0 { LogSegment::open(log, None) } else { LogSegment::open(&plain, Some(&compressed)) };
+        match found? {
+            Some(segment) if is_end(&segment) => break,
+            Some(segment) => {
+                gaps = 0;
+                if !segments.iter().any(|other| is_same_segment(other, &segment)) {
+                    segments.push(segment);
+                }
+            }
+            // During a rotation, one index has no file.
+            None if gaps > 0 => break,
+            None => gaps += 1,
+        }
+    }
+    Ok(segments)
+}
+
+/// A file that cannot be inspected counts as the same, since it cannot be read either.
+pub(super) fn is_same_segment(one: &LogSegment, other: &LogSegment) -> bool {
+    one.is_same_file(other).unwrap_or(true)
 }
 
 fn open_if_exists(path: &Path) -> io::Result<Option<File>> {
@@ -196,6 +228,14 @@ pub(super) enum SegmentReader {
 }
 
 impl SegmentReader {
+    /// As [`Read::read`].
+    pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(text) => text.read(buffer),
+            Self::Compressed(text) => text.read(buffer),
+        }
+    }
+
     /// Adds to `line` until it is whole, or there is no more.
     ///
     /// # Errors

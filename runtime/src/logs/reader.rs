@@ -14,8 +14,7 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 
 use super::entry::{self, LogEntry, LogStream};
-use super::file::rotated_paths;
-use super::part::{LogSegment, SegmentReader, TailMatch};
+use super::part::{LogSegment, SegmentReader, TailMatch, is_same_segment, open_segments};
 use super::settings::readable_log_path;
 use crate::error::{Error, Result};
 use crate::follow::{Follow, Read};
@@ -108,29 +107,13 @@ impl LogReader {
 
     /// Opens the files newer than the current one, so that rotation cannot lose them.
     fn open_newer_files(&mut self) -> Result<()> {
-        let mut gaps = 0;
-        // The youngest first: one that is rotated meanwhile is met again, not missed.
-        for index in 0.. {
-            let [plain, compressed] = rotated_paths(&self.path, index);
-            let found = if index == 0 {
-                LogSegment::open(&self.path, None)
-            } else {
-                LogSegment::open(&plain, Some(&compressed))
-            };
-            match found.map_err(self.log_read_error())? {
-                Some(part) => {
-                    let is_read = self.text.as_ref().is_some_and(|(_, read)| is_same_segment(read, &part));
-                    if is_read || self.options.since.is_some_and(|since| part.is_older_than(since)) {
-                        return Ok(());
-                    }
-                    gaps = 0;
-                    if !self.waiting.iter().any(|(other, _)| is_same_segment(other, &part)) {
-                        self.waiting.push_front((part, 0));
-                    }
-                }
-                // While files are rotated, there is one place without any.
-                None if gaps > 0 => return Ok(()),
-                None => gaps += 1,
+        let is_end = |part: &LogSegment| {
+            self.text.as_ref().is_some_and(|(_, read)| is_same_segment(read, part))
+                || self.options.since.is_some_and(|since| part.is_older_than(since))
+        };
+        for part in open_segments(&self.path, is_end).map_err(self.log_read_error())? {
+            if !self.waiting.iter().any(|(other, _)| is_same_segment(other, &part)) {
+                self.waiting.push_front((part, 0));
             }
         }
         Ok(())
@@ -247,11 +230,6 @@ impl Follow for LogReader {
     fn changes(&self) -> Option<BorrowedFd<'_>> {
         self.watch.as_ref().map(AsFd::as_fd)
     }
-}
-
-/// A file that cannot be inspected counts as the same, since it cannot be read either.
-fn is_same_segment(one: &LogSegment, other: &LogSegment) -> bool {
-    one.is_same_file(other).unwrap_or(true)
 }
 
 fn matches_filter(options: &LogOptions, entry: &LogEntry) -> bool {

@@ -6,6 +6,7 @@
 //!   networks/                      skep_net::Net
 //!   volumes/<name>/_data           see crate::records::volumes
 //!   containers/names/<name>        symbolic link to the id; made with O_EXCL: the reservation
+//!   containers/log-archive/        the logs of removed tasks: see crate::logs
 //!   containers/scaffold/           what every container has below its image's files
 //!   containers/<id>/               64 hexadecimal digits
 //!     lock                         flock(2): held by the command that changes the container

@@ -19,10 +19,19 @@ pub(super) fn stream_task_logs(
     task: Arc<Task>,
     options: LogOptions,
 ) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
+    stream_task_entries(machine, task, options).map_ok(to_log_line).boxed()
+}
+
+/// As [`stream_task_logs`], in the runtime's format.
+pub(super) fn stream_task_entries(
+    machine: Arc<ExecutorState>,
+    task: Arc<Task>,
+    options: LogOptions,
+) -> BoxStream<'static, Result<LogEntry, ExecutorError>> {
     let opened = run_blocking_in_span(move || open_log_reader(&machine, &task, &options));
     let entries = stream::once(opened)
         .map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(from_engine_error));
-    entries.try_flatten().map_ok(to_log_line).boxed()
+    entries.try_flatten().boxed()
 }
 
 /// The log of a task's container, if there is one.
@@ -55,6 +64,6 @@ fn to_log_line(entry: LogEntry) -> LogLine {
     LogLine { timestamp_ns: to_unix_nanoseconds(entry.time), stream, data: entry.line }
 }
 
-fn to_unix_nanoseconds(time: Timestamp) -> i64 {
+pub(super) fn to_unix_nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.as_nanosecond()).unwrap_or(i64::MAX)
 }

@@ -1,16 +1,17 @@
-//! `service logs`: streams the output of a service's tasks from all nodes.
+//! `service logs` and `stack logs`: streams the output of tasks from all nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
-use skep_cluster::api::{LogMessage, ServiceLogsRequest, ServiceLogsResponse};
+use skep_cluster::api::{LogMessage, LogSearch, ServiceLogsRequest, ServiceLogsResponse};
 use skep_cluster::client::{Answers, Client};
-use skep_runtime::LogStream;
+use skep_runtime::{LogPattern, LogStream};
 
+use crate::ErrorKind;
 use crate::client::{Swarm, replace_not_found_message};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
 use crate::time::timestamp;
 
@@ -30,6 +31,56 @@ pub struct ReadServiceLogs {
     pub since: Option<Timestamp>,
     /// Only this stream; `None` means both stdout and stderr.
     pub stream: Option<LogStream>,
+}
+
+/// Whose logs to search. It may have been removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LogTarget<'a> {
+    /// A service or a task.
+    Service(&'a str),
+    /// All services of a stack.
+    Stack(&'a str),
+}
+
+/// Selects the log lines that the nodes send.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SearchLogs {
+    /// Follow new output until the service or stack is removed.
+    pub follow: bool,
+    /// Only the last matching lines of each task. The removed tasks of one slot on one node count as one task.
+    pub tail: Option<u64>,
+    /// Omit lines older than this.
+    pub since: Option<Timestamp>,
+    /// Omit lines newer than this. Excludes `follow`.
+    pub until: Option<Timestamp>,
+    /// Only lines that match this regular expression.
+    pub grep: Option<String>,
+    /// `grep` matches either case.
+    pub ignore_case: bool,
+    /// `grep` is plain text.
+    pub fixed_strings: bool,
+}
+
+/// An item of a search.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FoundLog {
+    /// A line or a notice.
+    pub item: ServiceLog,
+    /// Always present for a line of a removed task.
+    pub origin: Option<LogOrigin>,
+}
+
+/// Names a task that the swarm may no longer list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LogOrigin {
+    /// The name of its service.
+    pub service_name: String,
+    /// 0 for a global service.
+    pub slot: u64,
 }
 
 /// An item of a service's log stream.
@@ -68,27 +119,81 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`]; the stream yields an error if the logs end up incomplete.
     pub async fn service_logs(&self, name: &str, asked: &ReadServiceLogs) -> Result<ServiceLogs> {
-        let request = ServiceLogsRequest {
-            r#ref: name.to_owned(),
-            follow: asked.follow,
-            tail: asked.tail.map_or(-1, |lines| i64::try_from(lines).unwrap_or(i64::MAX)),
-            since_ns: asked.since.map_or(0, |time| i64::try_from(time.as_nanosecond()).unwrap_or(0)),
-            stdout: asked.stream != Some(LogStream::Stderr),
-            stderr: asked.stream != Some(LogStream::Stdout),
-            last_ns: BTreeMap::new(),
+        Ok(self.read_logs(to_request(name, asked)).await?.map_ok(|found| found.item).boxed())
+    }
+
+    /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
+    ///
+    /// # Errors
+    /// [`ErrorKind::BadArgument`]. The stream yields an error if the logs end up incomplete, or if no node knows the target.
+    pub async fn search_logs(
+        &self,
+        target: LogTarget<'_>,
+        search: &SearchLogs,
+    ) -> Result<BoxStream<'static, Result<FoundLog>>> {
+        let SearchLogs { follow, tail, since, until, ignore_case, fixed_strings, .. } = *search;
+        if follow && until.is_some() {
+            return Err(Error::bad_argument("logs cannot be followed until a time: omit one of the two"));
+        }
+        let pattern = search.grep.clone().map(|text| if fixed_strings { regex::escape(&text) } else { text });
+        if let Some(pattern) = &pattern {
+            LogPattern::new(pattern, ignore_case)?;
+        }
+        let (name, stack) = match target {
+            LogTarget::Service(name) => (name, None),
+            // A leader that knows no stack logs finds no such service.
+            LogTarget::Stack(stack) => ("/", Some(stack.to_owned())),
         };
+        let mut request = to_request(name, &ReadServiceLogs { follow, tail, since, stream: None });
+        request.search = Some(LogSearch {
+            stack,
+            pattern,
+            ignore_case,
+            until_ns: until.map(to_nanoseconds),
+            ..LogSearch::default()
+        });
+        match self.read_logs(request).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && matches!(target, LogTarget::Stack(_)) => {
+                Err(old_leader_error())
+            }
+            found => found,
+        }
+    }
+
+    async fn read_logs(&self, request: ServiceLogsRequest) -> Result<BoxStream<'static, Result<FoundLog>>> {
         let answers = self.client().service_logs(request.clone()).await;
-        let answers =
-            answers.map_err(|error| replace_not_found_message(error, || format!("no such task or service: {name}")))?;
+        let not_found = || format!("no such task or service: {}", request.r#ref);
+        let answers = answers.map_err(|error| replace_not_found_message(error, not_found))?;
         let reading = ServiceLogReader {
             client: self.client().clone(),
             request,
             answers: Some(answers),
+            is_first_answer: true,
             said: VecDeque::new(),
             begun: BTreeMap::new(),
         };
         Ok(stream::unfold(reading, async |mut reading| Some((reading.next_log_item().await?, reading))).boxed())
     }
+}
+
+fn to_request(name: &str, options: &ReadServiceLogs) -> ServiceLogsRequest {
+    ServiceLogsRequest {
+        r#ref: name.to_owned(),
+        follow: options.follow,
+        tail: options.tail.map_or(-1, |lines| i64::try_from(lines).unwrap_or(i64::MAX)),
+        since_ns: options.since.map_or(0, to_nanoseconds),
+        stdout: options.stream != Some(LogStream::Stderr),
+        stderr: options.stream != Some(LogStream::Stdout),
+        ..ServiceLogsRequest::default()
+    }
+}
+
+fn to_nanoseconds(time: Timestamp) -> i64 {
+    i64::try_from(time.as_nanosecond().max(0)).unwrap_or(i64::MAX)
+}
+
+fn old_leader_error() -> Error {
+    Error::new(ErrorKind::NotSupported, "the leader is too old to search logs: upgrade it; `skep node ls` names it")
 }
 
 struct ServiceLogReader {
@@ -97,23 +202,36 @@ struct ServiceLogReader {
     request: ServiceLogsRequest,
     /// `None` after the end.
     answers: Option<Answers<ServiceLogsResponse>>,
-    said: VecDeque<ServiceLog>,
+    is_first_answer: bool,
+    said: VecDeque<FoundLog>,
     /// Incomplete long lines, by task and stream.
     begun: BTreeMap<(String, u32), LogMessage>,
 }
 
 impl ServiceLogReader {
-    async fn next_log_item(&mut self) -> Option<Result<ServiceLog>> {
+    async fn next_log_item(&mut self) -> Option<Result<FoundLog>> {
         loop {
             if let Some(said) = self.said.pop_front() {
                 return Some(Ok(said));
             }
-            match self.answers.as_mut()?.next().await {
+            let answer = self.answers.as_mut()?.next().await;
+            let is_unsearched = matches!(answer, None | Some(Ok(ServiceLogsResponse { searches: false, .. })));
+            if std::mem::take(&mut self.is_first_answer)
+                && is_unsearched
+                && let Some(search) = &self.request.search
+            {
+                if search.pattern.is_some() || search.until_ns.is_some() && self.request.tail >= 0 {
+                    self.answers = None;
+                    return Some(Err(old_leader_error()));
+                }
+                self.queue_notice("the leader is too old to read the logs of removed tasks".to_owned());
+            }
+            match answer {
                 Some(Ok(answer)) => self.queue_response_lines(answer),
                 Some(Err(error)) if self.request.follow && error.is_retryable() => {
                     // From the line after the last one on.
                     match retry_request(error, || self.client.service_logs(self.request.clone())).await {
-                        Ok(answers) => self.answers = Some(answers),
+                        Ok(answers) => (self.answers, self.is_first_answer) = (Some(answers), true),
                         Err(error) => {
                             self.answers = None;
                             return Some(Err(error.into()));
@@ -124,20 +242,29 @@ impl ServiceLogReader {
                     self.answers = None;
                     return Some(Err(error.into()));
                 }
-                None => return Some(Ok(ServiceLog::Line(to_log_line(self.begun.pop_first()?.1)))),
+                None => {
+                    self.answers = None;
+                    self.said.extend(std::mem::take(&mut self.begun).into_values().map(to_found_line));
+                }
             }
         }
     }
 
     fn queue_response_lines(&mut self, answer: ServiceLogsResponse) {
-        for message in answer.messages {
+        // An old leader ignores it.
+        let until = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
+        for message in answer.messages.into_iter().filter(|message| message.timestamp_ns <= until) {
             let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
             *last = message.timestamp_ns.max(*last);
-            self.said.extend(reassemble_line(&mut self.begun, message).map(|line| ServiceLog::Line(to_log_line(line))));
+            self.said.extend(reassemble_line(&mut self.begun, message).map(to_found_line));
         }
         if !answer.notice.is_empty() {
-            self.said.push_back(ServiceLog::Notice(answer.notice));
+            self.queue_notice(answer.notice);
         }
+    }
+
+    fn queue_notice(&mut self, notice: String) {
+        self.said.push_back(FoundLog { item: ServiceLog::Notice(notice), origin: None });
     }
 }
 
@@ -159,13 +286,15 @@ fn reassemble_line(begun: &mut BTreeMap<(String, u32), LogMessage>, message: Log
     Some(line)
 }
 
-fn to_log_line(message: LogMessage) -> ServiceLogLine {
-    ServiceLogLine {
+fn to_found_line(message: LogMessage) -> FoundLog {
+    let line = ServiceLogLine {
         service_id: message.service_id,
         task_id: message.task_id,
         node_id: message.node_id,
         time: timestamp(message.timestamp_ns),
         stream: if message.stream == 2 { LogStream::Stderr } else { LogStream::Stdout },
         line: message.data,
-    }
+    };
+    let origin = message.origin.map(|origin| LogOrigin { service_name: origin.service_name, slot: origin.slot });
+    FoundLog { item: ServiceLog::Line(line), origin }
 }

@@ -1,4 +1,4 @@
-//! `service logs`.
+//! `service logs` and `stack logs`.
 
 use std::collections::BTreeMap;
 
@@ -6,35 +6,43 @@ use anyhow::Result;
 use futures::StreamExt;
 use jiff::Timestamp;
 use skep_engine::log_details;
-use skep_engine::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
+use skep_engine::services::logs::{FoundLog, LogOrigin, LogTarget, SearchLogs, ServiceLog, ServiceLogLine};
 use skep_engine::swarm::Swarm;
 use skep_engine::time::parse_time_arg;
 
-use crate::args::service::Logs;
+use crate::args::service::{LogFlags, Logs};
 use crate::commands::container::logs::{parse_tail, write_prefixed_line};
 use crate::context::{self, Node};
 use crate::format::{human, printable};
 
 /// `service logs`
 pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
-    let since = args.since.as_deref().map(|text| parse_time_arg(text, Timestamp::now())).transpose()?;
-    let until = args.until.as_deref().map(|text| parse_time_arg(text, Timestamp::now())).transpose()?;
-    let asked = ReadServiceLogs { follow: args.follow, tail: parse_tail(&args.tail)?, since, stream: None };
+    print_logs(node, LogTarget::Service(&args.service), &args.flags)
+}
+
+/// Prints the logs of a service, a task or a stack.
+pub(crate) fn print_logs(node: &Node, target: LogTarget<'_>, args: &LogFlags) -> Result<i32> {
+    let parse_time = |text: Option<&str>| text.map(|text| parse_time_arg(text, Timestamp::now())).transpose();
+    let mut search = SearchLogs::default();
+    (search.follow, search.tail) = (args.follow, parse_tail(&args.tail)?);
+    (search.since, search.until) = (parse_time(args.since.as_deref())?, parse_time(args.until.as_deref())?);
+    (search.grep, search.ignore_case, search.fixed_strings) = (args.grep.clone(), args.ignore_case, args.fixed_strings);
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let mut lines = swarm.service_logs(&args.service, &asked).await?;
+        let mut lines = swarm.search_logs(target, &search).await?;
         let mut names = PrefixResolver::new(&swarm, args);
         while let Some(line) = lines.next().await {
-            let line = match line? {
-                ServiceLog::Line(line) if until.is_some() && line.time > until => continue,
+            let FoundLog { item, origin, .. } = line?;
+            let line = match item {
                 ServiceLog::Line(line) => line,
                 ServiceLog::Notice(notice) => {
-                    eprintln!("WARNING: incomplete logs: {notice}");
+                    eprintln!("WARNING: incomplete logs: {}", printable::line(&notice));
                     continue;
                 }
             };
             let time = if args.timestamps { format!("{} ", human::rfc3339(line.time)) } else { String::new() };
-            let before = time + &names.resolve_line_prefix(&line).await + &names.resolve_details_prefix(&line).await;
+            let before =
+                time + &names.resolve_line_prefix(&line, origin).await + &names.resolve_details_prefix(&line).await;
             if !write_prefixed_line(line.stream, &printable::line(&before), &line.line)? {
                 return Ok(0);
             }
@@ -46,7 +54,7 @@ pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
 /// Builds line prefixes such as `web.1.abc123@node1    | `. Each name is looked up once, at its first line.
 struct PrefixResolver<'a> {
     swarm: &'a Swarm,
-    args: &'a Logs,
+    args: &'a LogFlags,
     services: BTreeMap<String, String>,
     nodes: BTreeMap<String, String>,
     slots: BTreeMap<String, u64>,
@@ -55,7 +63,7 @@ struct PrefixResolver<'a> {
 }
 
 impl<'a> PrefixResolver<'a> {
-    fn new(swarm: &'a Swarm, args: &'a Logs) -> Self {
+    fn new(swarm: &'a Swarm, args: &'a LogFlags) -> Self {
         let (services, nodes, slots) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { swarm, args, services, nodes, slots, details: BTreeMap::new(), width: 0 }
     }
@@ -70,9 +78,15 @@ impl<'a> PrefixResolver<'a> {
         self.details.get(&line.task_id).cloned().unwrap_or_default()
     }
 
-    async fn resolve_line_prefix(&mut self, line: &ServiceLogLine) -> String {
+    async fn resolve_line_prefix(&mut self, line: &ServiceLogLine, origin: Option<LogOrigin>) -> String {
         if self.args.raw {
             return String::new();
+        }
+        if let Some(origin) = origin.filter(|_| !self.slots.contains_key(&line.task_id)) {
+            self.slots.insert(line.task_id.clone(), origin.slot);
+            if !self.args.no_resolve {
+                self.services.insert(line.service_id.clone(), origin.service_name);
+            }
         }
         // A removed object is shown by its ID.
         if !self.slots.contains_key(&line.task_id) {

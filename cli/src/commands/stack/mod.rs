@@ -10,9 +10,11 @@ mod wait;
 
 use anyhow::Result;
 use skep_compose::Project;
+use skep_engine::services::logs::LogTarget;
 
 use crate::args::stack::{Command, Config, FileFlags};
 use crate::commands::compose::project;
+use crate::commands::service::logs::print_logs;
 use crate::context::Node;
 use crate::format::output;
 use crate::remote;
@@ -24,6 +26,7 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Deploy(args) => deploy::deploy_stack(node, &args),
         Command::Diff(args) => history::print_diff(node, &args),
         Command::History(args) => history::print_history(node, &args),
+        Command::Logs(args) => print_logs(node, LogTarget::Stack(&args.stack), &args.flags),
         Command::Ls(args) => list::list_stacks(node, &args),
         Command::Plan(args) => plan::plan_stack_deployment(node, &args),
         Command::Ps(args) => list::list_stack_tasks(node, &args),

@@ -25,6 +25,7 @@ impl From<TaskLine> for api::LogMessage {
                 LogStream::Stderr => STDERR,
             },
             data: given.line.data,
+            origin: given.origin,
         }
     }
 }
@@ -37,6 +38,7 @@ impl From<api::LogMessage> for TaskLine {
             task_id: given.task_id.into(),
             node_id: given.node_id.into(),
             line: LogLine { timestamp_ns: given.timestamp_ns, stream, data: given.data },
+            origin: given.origin,
         }
     }
 }
@@ -56,7 +58,7 @@ impl From<&api::ServiceLogsRequest> for LogOptions {
 impl From<BrokerRequest> for api::SubscriptionMessage {
     fn from(given: BrokerRequest) -> Self {
         match given {
-            BrokerRequest::Read { id, task_ids, options } => Self {
+            BrokerRequest::Read { id, task_ids, options, search } => Self {
                 id,
                 task_ids: task_ids.into_iter().map(String::from).collect(),
                 follow: options.follow,
@@ -66,6 +68,7 @@ impl From<BrokerRequest> for api::SubscriptionMessage {
                 stderr: options.stderr,
                 close: false,
                 tunnel: None,
+                search,
             },
             BrokerRequest::Close { id } => Self { id, close: true, ..Self::default() },
             BrokerRequest::Tunnel { id, task_id, end } => {
@@ -95,7 +98,12 @@ impl From<api::SubscriptionMessage> for BrokerRequest {
             stdout: given.stdout,
             stderr: given.stderr,
         };
-        Self::Read { id: given.id, task_ids: given.task_ids.into_iter().map(TaskId::from).collect(), options }
+        Self::Read {
+            id: given.id,
+            task_ids: given.task_ids.into_iter().map(TaskId::from).collect(),
+            options,
+            search: given.search,
+        }
     }
 }
 
@@ -128,7 +136,12 @@ mod tests {
     #[test]
     fn orders_and_answers_come_out_as_they_went_in() {
         let options = LogOptions { follow: true, tail: Some(3), since_ns: 4, stdout: true, stderr: false };
-        let read = |options| BrokerRequest::Read { id: "a".into(), task_ids: vec!["t".into()], options };
+        let read = |options| BrokerRequest::Read {
+            id: "a".into(),
+            task_ids: vec!["t".into()],
+            options,
+            search: Some(api::LogSearch::default()),
+        };
         let tunnel = |end| BrokerRequest::Tunnel { id: "a".into(), task_id: "t".into(), end: Some(end) };
         let program = TunnelProgram {
             args: vec!["sh".into()],
@@ -159,6 +172,7 @@ mod tests {
                 task_id: "t".into(),
                 node_id: "n".into(),
                 line: LogLine { timestamp_ns: 5, stream, data: b"hello\n".to_vec() },
+                origin: Some(api::LogOrigin { service_name: "web".into(), slot: 2 }),
             };
             for end in [None, Some(String::new()), Some("gone".to_owned())] {
                 let answer = LogBatch { id: "a".into(), lines: vec![line.clone()], end };

@@ -16,6 +16,7 @@ mod failures;
 mod files;
 mod images;
 mod install;
+mod log_search;
 mod measure;
 mod metrics;
 mod peers;
@@ -23,6 +24,7 @@ mod proxy;
 mod releases;
 mod services;
 mod stacks;
+mod status;
 mod traffic;
 mod volumes;
 mod writes;
@@ -39,7 +41,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// What can be measured by itself: its name, who does it, and in how many rounds unless somebody says otherwise.
-const PARTS: [Part; 15] = [
+const PARTS: [Part; 16] = [
     ("containers", containers::measure, 15),
     ("images", images::measure, 5),
     ("peers", peers::measure, 5),
@@ -54,6 +56,7 @@ const PARTS: [Part; 15] = [
     ("churn", churn::measure, 3),
     ("api", api::measure, 9),
     ("volumes", volumes::measure, 3),
+    ("status", status::measure, 5),
     ("install", install::measure, 3),
 ];
 

@@ -1,0 +1,66 @@
+//! The clock by which archived logs age: seconds of uptime, summed over boots. A wrong date cannot advance it.
+
+use std::path::Path;
+
+use nix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+use crate::files;
+
+const FILE: &str = "clock.json";
+/// How often the clock is saved, in seconds. A reboot loses the time since then.
+pub(super) const SAVE_INTERVAL: u64 = 600;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Reading {
+    boot_id: String,
+    uptime: u64,
+    seconds: u64,
+}
+
+impl Reading {
+    fn load(directory: &Path) -> Result<Self> {
+        match files::load_json(&directory.join(FILE)) {
+            Err(Error::Damaged { .. }) => Ok(Self::default()),
+            loaded => Ok(loaded?.unwrap_or_default()),
+        }
+    }
+
+    fn advanced_to(&self, boot_id: String, uptime: u64) -> Self {
+        let passed = if boot_id == self.boot_id { uptime.saturating_sub(self.uptime) } else { uptime };
+        Self { boot_id, uptime, seconds: self.seconds.saturating_add(passed) }
+    }
+
+    fn advanced(&self) -> Result<Self> {
+        let uptime = clock_gettime(ClockId::CLOCK_BOOTTIME);
+        let uptime = uptime.map_err(|errno| Error::syscall_error("clock_gettime")(errno.into()))?;
+        Ok(self.advanced_to(skep_common::procfs::boot_id(), uptime.tv_sec().unsigned_abs()))
+    }
+}
+
+pub(super) fn now(directory: &Path) -> Result<u64> {
+    Ok(Reading::load(directory)?.advanced()?.seconds)
+}
+
+/// Saves the clock if that is due. It catches up with `latest`, a time that it has shown before a reboot.
+pub(super) fn save(directory: &Path, latest: u64) -> Result<()> {
+    let saved = Reading::load(directory)?;
+    let now = saved.advanced()?;
+    if now.seconds >= latest && now.seconds - saved.seconds < SAVE_INTERVAL {
+        return Ok(());
+    }
+    files::store_json(&directory.join(FILE), &Reading { seconds: now.seconds.max(latest), ..now })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uptime_adds_up_over_boots() {
+        let saved = Reading { boot_id: "first".into(), uptime: 100, seconds: 5000 };
+        assert_eq!(saved.advanced_to("first".into(), 130).seconds, 5030);
+        assert_eq!(saved.advanced_to("second".into(), 130).seconds, 5130);
+    }
+}

@@ -1,0 +1,87 @@
+//! Chooses what leaves an archive that is too large. Pure.
+//!
+//! The service that has the most loses its oldest, so a noisy service does not evict a quiet one's crash.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+use super::Entry;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Eviction {
+    /// A whole entry, by ID.
+    Entry(String),
+    /// An entry's oldest file, by rotation index.
+    File(String, u32),
+}
+
+/// A service's entries, oldest first.
+type Service = VecDeque<Entry>;
+
+pub(super) fn choose_evictions(mut entries: Vec<Entry>, max_entries: u64, max_bytes: u64) -> Vec<Eviction> {
+    entries.sort_by_key(|entry| (entry.manifest.archived, entry.manifest.owner.created));
+    // By name: a service that is created again and again gets no larger share.
+    let mut services: BTreeMap<String, Service> = BTreeMap::new();
+    for entry in entries {
+        services.entry(entry.manifest.owner.service_name.clone()).or_default().push_back(entry);
+    }
+    let mut services: Vec<Service> = services.into_values().collect();
+    let evict_entry = |service: &mut Service| Some((Eviction::Entry(service.pop_front()?.id), 1));
+    let mut evictions = shrink(&mut services, max_entries, |_| 1, evict_entry);
+    evictions.extend(shrink(&mut services, max_bytes, Entry::bytes, evict_file));
+    evictions
+}
+
+fn evict_file(service: &mut Service) -> Option<(Eviction, u64)> {
+    let entry = service.front_mut()?;
+    let (index, bytes) = entry.files.pop().unwrap_or_default();
+    match entry.files.is_empty() {
+        true => Some((Eviction::Entry(service.pop_front()?.id), bytes)),
+        false => Some((Eviction::File(entry.id.clone(), index), bytes)),
+    }
+}
+
+/// Evicts from the heaviest service until the total weight is within `limit`. `evict` returns the weight that it frees.
+fn shrink(
+    services: &mut [Service],
+    limit: u64,
+    weigh: fn(&Entry) -> u64,
+    evict: fn(&mut Service) -> Option<(Eviction, u64)>,
+) -> Vec<Eviction> {
+    let age = |service: &Service| Reverse(service.front().map(|entry| entry.manifest.archived));
+    let rank = |(index, service): (usize, &Service)| (service.iter().map(weigh).sum::<u64>(), age(service), index);
+    let mut heaviest: BinaryHeap<_> = services.iter().enumerate().map(rank).collect();
+    let mut total: u64 = heaviest.iter().map(|(weight, ..)| weight).sum();
+    let mut evictions = Vec::new();
+    while total > limit
+        && let Some((weight, _, index)) = heaviest.pop()
+        && let Some((eviction, freed)) = evict(&mut services[index])
+    {
+        evictions.push(eviction);
+        total -= freed;
+        heaviest.push((weight - freed, age(&services[index]), index));
+    }
+    evictions
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{LogOwner, Manifest};
+    use super::*;
+
+    #[test]
+    fn a_noisy_service_does_not_evict_a_quiet_one() {
+        let entry = |service: &str, archived, sizes: &[u64]| Entry {
+            id: format!("{service}{archived}"),
+            manifest: Manifest { owner: LogOwner { service_name: service.into(), ..LogOwner::default() }, archived },
+            files: (0..).zip(sizes.iter().copied()).collect(),
+        };
+        let entries = vec![entry("noisy", 3, &[100, 100]), entry("quiet", 1, &[10]), entry("noisy", 2, &[100])];
+        let choose = |count, bytes| choose_evictions(entries.clone(), count, bytes);
+        let whole = |id: &str| Eviction::Entry(id.into());
+        assert_eq!(choose(3, 310), []);
+        assert_eq!(choose(2, 310), [whole("noisy2")]);
+        assert_eq!(choose(3, 110), [whole("noisy2"), Eviction::File("noisy3".into(), 1)]);
+        assert_eq!(choose(3, 0)[2..], [whole("noisy3"), whole("quiet1")]);
+    }
+}

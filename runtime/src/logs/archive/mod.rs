@@ -1,0 +1,300 @@
+//! The log archive: the log files of swarm tasks whose containers have been removed.
+//!
+//! ```text
+//! ROOT/containers/log-archive/     on the containers' file system, so that nothing is copied
+//!   limits.json clock.json
+//!   <container id>/
+//!     log[.N[.gz]]                 linked here before the container's directory is deleted
+//!     task.json                    written last and deleted first: without it, the entry does not exist
+//! ```
+
+mod clock;
+mod eviction;
+mod sweep;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+pub use self::sweep::LogSweeper;
+use super::file::rotated_paths;
+use super::settings::readable_log_path;
+use crate::error::{Error, Result};
+use crate::files;
+use crate::records::config::{ContainerRecord, TASK_LABEL};
+use crate::runtime::Runtime;
+
+const MANIFEST: &str = "task.json";
+const LIMITS: &str = "limits.json";
+const LOG: &str = "log";
+/// No node sees all IDs, so a prefix must be long enough to be unambiguous.
+const ID_PREFIX_MIN: usize = 12;
+
+/// The task that wrote a log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LogOwner {
+    /// The task's ID.
+    pub task_id: String,
+    /// Its service's ID.
+    pub service_id: String,
+    /// Its service's name.
+    pub service_name: String,
+    /// Empty outside a stack.
+    pub stack: String,
+    /// 0 for a global service.
+    pub slot: u64,
+    /// When the container was created.
+    pub created: Timestamp,
+}
+
+impl LogOwner {
+    /// `None` unless the container is a task's.
+    pub(super) fn of(record: &ContainerRecord) -> Option<Self> {
+        let label = |name: &str| record.config.labels.get(name).cloned();
+        let task_name = label("com.docker.swarm.task.name")?;
+        Some(Self {
+            task_id: label(TASK_LABEL)?,
+            service_id: label("com.docker.swarm.service.id")?,
+            service_name: label("com.docker.swarm.service.name")?,
+            stack: label("com.docker.stack.namespace").unwrap_or_default(),
+            slot: task_name.rsplit('.').nth(1).and_then(|slot| slot.parse().ok()).unwrap_or(0),
+            created: record.created,
+        })
+    }
+
+    /// Whether `reference` is the service's name, or at least 12 characters of the service's or the task's ID.
+    pub fn is_named(&self, reference: &str) -> bool {
+        let is_prefix = |id: &str| reference.len() >= ID_PREFIX_MIN && id.starts_with(reference);
+        self.service_name == reference || is_prefix(&self.service_id) || is_prefix(&self.task_id)
+    }
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) owner: LogOwner,
+    /// In seconds of the archive's own [`clock`].
+    archived: u64,
+}
+
+/// How much a node's archive keeps. If either limit is 0, it keeps nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LogArchiveLimits {
+    /// Seconds of the node's uptime since the container was removed.
+    pub max_age_seconds: u64,
+    /// The size of all log files together.
+    pub max_bytes: u64,
+}
+
+impl Default for LogArchiveLimits {
+    fn default() -> Self {
+        Self { max_age_seconds: 7 * 24 * 3600, max_bytes: 1 << 30 }
+    }
+}
+
+/// The archived logs of one service on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ArchivedService {
+    /// The oldest task.
+    pub oldest: LogOwner,
+    /// The number of tasks.
+    pub tasks: u64,
+    /// The size of their log files.
+    pub bytes: u64,
+}
+
+/// One task in the archive.
+#[derive(Debug, Clone, Default)]
+struct Entry {
+    id: String,
+    manifest: Manifest,
+    /// The rotation index and the size of each file, newest first.
+    files: Vec<(u32, u64)>,
+}
+
+impl Entry {
+    fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// A node's log archive.
+#[derive(Debug, Clone)]
+pub struct LogArchive {
+    directory: PathBuf,
+}
+
+impl Runtime {
+    /// The logs of this node's removed tasks.
+    pub fn log_archive(&self) -> LogArchive {
+        LogArchive { directory: self.roots().containers().join("log-archive") }
+    }
+
+    /// Archives the log of a container that is being removed, if it is a task's. May be repeated after a kill.
+    pub(crate) fn archive_task_log(&self, record: &ContainerRecord) -> Result<()> {
+        let log = readable_log_path(&record.config.log, &self.container_paths(&record.id));
+        match LogOwner::of(record).zip(log) {
+            Some((owner, log)) => self.log_archive().add(&record.id, owner, &log),
+            None => Ok(()),
+        }
+    }
+}
+
+impl LogArchive {
+    /// The limits in force.
+    ///
+    /// # Errors
+    /// Their file cannot be read.
+    pub fn limits(&self) -> Result<LogArchiveLimits> {
+        Ok(files::load_json(&self.directory.join(LIMITS))?.unwrap_or_default())
+    }
+
+    /// Changes the limits that are given, and applies them. Giving both replaces a damaged file.
+    ///
+    /// # Errors
+    /// A file cannot be read, written or deleted.
+    pub fn set_limits(&self, max_age_seconds: Option<u64>, max_bytes: Option<u64>) -> Result<()> {
+        let limits = LogArchiveLimits {
+            max_age_seconds: max_age_seconds.map_or_else(|| self.limits().map(|old| old.max_age_seconds), Ok)?,
+            max_bytes: max_bytes.map_or_else(|| self.limits().map(|old| old.max_bytes), Ok)?,
+        };
+        files::make_directory(&self.directory)?;
+        files::store_json(&self.directory.join(LIMITS), &limits)?;
+        LogSweeper::new(self.clone()).sweep_if_due()
+    }
+
+    /// What the archive holds, by service name.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn list(&self) -> Result<Vec<ArchivedService>> {
+        Ok(summarize(self.load_entries()?.0))
+    }
+
+    /// Deletes the selected tasks' logs, and returns what it has deleted.
+    ///
+    /// # Errors
+    /// A file cannot be read or deleted.
+    pub fn remove(&self, mut is_selected: impl FnMut(&LogOwner) -> bool) -> Result<Vec<ArchivedService>> {
+        let (mut entries, incomplete) = self.load_entries()?;
+        self.delete_abandoned(&incomplete)?;
+        entries.retain(|entry| is_selected(&entry.manifest.owner));
+        entries.iter().try_for_each(|entry| self.delete_entry(&entry.id))?;
+        Ok(summarize(entries))
+    }
+
+    fn add(&self, id: &str, owner: LogOwner, log: &Path) -> Result<()> {
+        let is_off = self.limits().is_ok_and(|limits| limits.max_age_seconds == 0 || limits.max_bytes == 0);
+        let found = list_log_files(log)?;
+        if is_off || self.contains(id) || found.iter().all(|(_, bytes)| *bytes == 0) {
+            return Ok(());
+        }
+        let directory = self.directory.join(id);
+        files::remove_tree(&directory)?;
+        files::make_directory(&directory)?;
+        for (index, _) in found {
+            // A compressor may replace the plain file at any moment.
+            for (from, to) in file_paths(log, index).into_iter().zip(file_paths(&self.log_path(id), index)) {
+                match fs::hard_link(&from, to) {
+                    Ok(()) => break,
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    Err(error) => return Err(Error::file_error("link", from)(error)),
+                }
+            }
+        }
+        files::store_json(&directory.join(MANIFEST), &Manifest { owner, archived: clock::now(&self.directory)? })?;
+        Ok(skep_common::files::sync_directory(&self.directory)?)
+    }
+
+    pub(super) fn contains(&self, id: &str) -> bool {
+        self.directory.join(id).join(MANIFEST).exists()
+    }
+
+    pub(super) fn log_path(&self, id: &str) -> PathBuf {
+        self.directory.join(id).join(LOG)
+    }
+
+    /// Includes incomplete entries.
+    pub(super) fn ids(&self) -> Result<Vec<String>> {
+        Ok(list_names(&self.directory)?.into_iter().filter(|name| skep_common::names::is_id(name)).collect())
+    }
+
+    pub(super) fn load_manifest(&self, id: &str) -> Result<Option<Manifest>> {
+        files::load_json(&self.directory.join(id).join(MANIFEST))
+    }
+
+    /// The entries, and the IDs of the incomplete ones.
+    fn load_entries(&self) -> Result<(Vec<Entry>, Vec<String>)> {
+        let (mut entries, mut incomplete) = (Vec::new(), Vec::new());
+        for id in self.ids()? {
+            let manifest = match self.load_manifest(&id) {
+                // It still takes space, so it counts as the oldest task of a nameless service.
+                Err(Error::Damaged { .. }) => Some(Manifest::default()),
+                loaded => loaded?,
+            };
+            match manifest {
+                Some(manifest) => entries.push(Entry { files: list_log_files(&self.log_path(&id))?, id, manifest }),
+                None => incomplete.push(id),
+            }
+        }
+        Ok((entries, incomplete))
+    }
+
+    /// Deletes the incomplete entries that no container's removal will complete.
+    fn delete_abandoned(&self, incomplete: &[String]) -> Result<()> {
+        // In this order: the manifest is written before the container's directory goes.
+        let is_abandoned = |id: &&String| !self.directory.with_file_name(id).exists() && !self.contains(id);
+        incomplete.iter().filter(is_abandoned).try_for_each(|id| self.delete_entry(id))
+    }
+
+    fn delete_entry(&self, id: &str) -> Result<()> {
+        files::remove_file(&self.directory.join(id).join(MANIFEST))?;
+        files::remove_tree(&self.directory.join(id))
+    }
+}
+
+fn summarize(mut entries: Vec<Entry>) -> Vec<ArchivedService> {
+    entries.sort_by_key(|entry| entry.manifest.owner.created);
+    let mut services = BTreeMap::new();
+    for entry in entries {
+        let (bytes, oldest) = (entry.bytes(), entry.manifest.owner);
+        let key = (oldest.service_name.clone(), oldest.service_id.clone());
+        let service = services.entry(key).or_insert(ArchivedService { oldest, tasks: 0, bytes: 0 });
+        service.tasks += 1;
+        service.bytes += bytes;
+    }
+    services.into_values().collect()
+}
+
+/// The paths that a log's file may have. Index 0 is the current file.
+fn file_paths(log: &Path, index: u32) -> Vec<PathBuf> {
+    if index == 0 { vec![log.to_owned()] } else { rotated_paths(log, index).into() }
+}
+
+/// The rotation index and the size of each file of a log, newest first.
+fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
+    let base = log.file_name().unwrap_or_default().to_string_lossy();
+    let index_of = |name: &str| match name.strip_prefix(&*base)? {
+        "" => Some(0),
+        suffix => suffix.strip_prefix('.')?.trim_end_matches(".gz").parse().ok(),
+    };
+    let size_of = |index| file_paths(log, index).iter().find_map(|path| path.metadata().ok()).map_or(0, |it| it.len());
+    let names = list_names(&log.with_file_name(""))?;
+    let found: BTreeMap<_, _> = names.iter().filter_map(|name| index_of(name)).map(|it| (it, size_of(it))).collect();
+    Ok(found.into_iter().collect())
+}
+
+/// A missing directory is empty.
+fn list_names(directory: &Path) -> Result<Vec<String>> {
+    let read = |entries: fs::ReadDir| entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect();
+    match fs::read_dir(directory).and_then(read) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(Error::file_error("read", directory)),
+    }
+}

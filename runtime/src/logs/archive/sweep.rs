@@ -1,0 +1,95 @@
+//! Keeps the log archive within its limits, and shrinks it when the disk is nearly full. Deleting needs no free space.
+
+use std::io::ErrorKind;
+use std::time::SystemTime;
+
+use nix::sys::statvfs::statvfs;
+
+use super::eviction::{Eviction, choose_evictions};
+use super::{Entry, LogArchive, LogArchiveLimits, clock, file_paths};
+use crate::error::{Error, Result};
+use crate::files;
+
+/// Every search reads each entry's manifest.
+const ENTRIES_MAX: u64 = 5000;
+/// The archive leaves a tenth of the disk free, or this much if that is less.
+const FREE_BYTES: u64 = 5 << 30;
+const FREE_INODES: u64 = 50_000;
+/// A directory, a manifest and at least one log file.
+const INODES_PER_ENTRY: u64 = 3;
+
+/// Applies an archive's limits. It remembers enough to leave an unchanged archive unread.
+#[derive(Debug)]
+pub struct LogSweeper {
+    archive: LogArchive,
+    /// The directory's modification time before the last sweep.
+    modified: Option<SystemTime>,
+    /// When the next sweep is due, by the archive's clock.
+    due: u64,
+}
+
+impl LogSweeper {
+    /// A sweeper whose first sweep is due.
+    pub fn new(archive: LogArchive) -> Self {
+        Self { archive, modified: None, due: 0 }
+    }
+
+    /// Deletes what exceeds the limits. Cheap enough to be called every few seconds.
+    ///
+    /// # Errors
+    /// A file cannot be read, written or deleted.
+    pub fn sweep_if_due(&mut self) -> Result<()> {
+        let directory = &self.archive.directory;
+        let modified = match directory.metadata().and_then(|status| status.modified()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            modified => Some(modified.map_err(Error::file_error("read", directory))?),
+        };
+        let disk = statvfs(directory).map_err(|errno| Error::file_error("measure", directory)(errno.into()))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let lacking_bytes = FREE_BYTES.min(bytes(disk.blocks()) / 10).saturating_sub(bytes(disk.blocks_available()));
+        let lacking_inodes = FREE_INODES.min(disk.files() / 10).saturating_sub(disk.files_available());
+        let now = clock::now(directory)?;
+        if modified != self.modified || now >= self.due || lacking_bytes > 0 || lacking_inodes > 0 {
+            self.due = self.sweep(now, lacking_bytes, lacking_inodes)?;
+            self.modified = modified;
+        }
+        Ok(())
+    }
+
+    /// Returns when the next sweep is due.
+    fn sweep(&self, now: u64, lacking_bytes: u64, lacking_inodes: u64) -> Result<u64> {
+        let archive = &self.archive;
+        // Unreadable limits may have been higher than the defaults, so they delete nothing.
+        let stored = archive.limits();
+        let limits = *stored.as_ref().unwrap_or(&LogArchiveLimits { max_age_seconds: u64::MAX, max_bytes: u64::MAX });
+        let (mut entries, incomplete) = archive.load_entries()?;
+        let expiry = |entry: &Entry| entry.manifest.archived.min(now).saturating_add(limits.max_age_seconds);
+        let expired = entries.extract_if(.., |entry| expiry(entry) <= now);
+        let mut evictions: Vec<_> = expired.map(|entry| Eviction::Entry(entry.id)).collect();
+        let due = entries.iter().map(expiry).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
+        let latest = entries.iter().map(|entry| entry.manifest.archived).max();
+
+        let room = entries.iter().map(Entry::bytes).sum::<u64>().saturating_sub(lacking_bytes);
+        let count = (entries.len() as u64).saturating_sub(lacking_inodes.div_ceil(INODES_PER_ENTRY));
+        if !entries.is_empty() && (lacking_bytes > 0 || lacking_inodes > 0) {
+            tracing::warn!(lacking_bytes, lacking_inodes, "deleting archived task logs: the disk is nearly full");
+        }
+        evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), room.min(limits.max_bytes)));
+        // One file that cannot be deleted does not keep the others.
+        let mut outcome = archive.delete_abandoned(&incomplete);
+        for eviction in evictions {
+            outcome = outcome.and(match eviction {
+                Eviction::Entry(id) => archive.delete_entry(&id),
+                Eviction::File(id, index) => {
+                    file_paths(&archive.log_path(&id), index).iter().try_for_each(|path| files::remove_file(path))
+                }
+            });
+        }
+        if let Some(latest) = latest {
+            clock::save(&archive.directory, latest)?;
+        }
+        outcome.and(stored)?;
+        // Completing an entry does not change the directory's modification time.
+        Ok(if incomplete.is_empty() { due } else { now })
+    }
+}

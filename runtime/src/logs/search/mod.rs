@@ -1,0 +1,231 @@
+//! Searches the logs of a node's tasks, in containers and in the archive, and merges the matches by time.
+//!
+//! A log is read once the merge reaches its container's creation. So memory grows with the number of tasks that ran at the
+//! same time, and not with the size of their logs.
+
+mod pattern;
+mod scanner;
+mod tail;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+pub use self::pattern::LogPattern;
+use self::scanner::{Position, Scanner};
+use self::tail::{Tail, find_tail, last_line_time};
+use super::archive::{LogArchive, LogOwner};
+use super::entry::{LogEntry, LogStream};
+use super::part::{LogSegment, open_segments};
+use super::settings::readable_log_path;
+use crate::error::{Error, Result};
+use crate::files;
+use crate::records::config::ContainerRecord;
+use crate::runtime::Runtime;
+
+/// Selects lines.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct LogFilter {
+    /// Only lines that match.
+    pub pattern: Option<Arc<LogPattern>>,
+    /// Omit lines before this time.
+    pub since: Option<Timestamp>,
+    /// Omit lines after this time.
+    pub until: Option<Timestamp>,
+    /// Only this stream.
+    pub stream: Option<LogStream>,
+}
+
+impl LogFilter {
+    /// Whether a whole line is selected.
+    pub fn accepts(&self, line: &LogEntry) -> bool {
+        self.since.is_none_or(|since| line.time >= since)
+            && self.until.is_none_or(|until| line.time <= until)
+            && self.stream.is_none_or(|stream| line.stream == stream)
+            && self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&line.line))
+    }
+}
+
+/// What to search for.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct LogQuery {
+    /// Selects lines.
+    pub filter: LogFilter,
+    /// Only the last matches of each log. The archived tasks of one slot count as one log.
+    pub tail: Option<usize>,
+    /// By task ID: where to continue an earlier search, whatever `tail` is.
+    pub resume_at: BTreeMap<String, Timestamp>,
+}
+
+/// Selects the tasks of a search, and receives its results.
+pub trait LogSink {
+    /// Whether to search this task's log.
+    fn select(&mut self, owner: &LogOwner) -> bool;
+    /// A matching line.
+    fn line(&mut self, owner: &LogOwner, line: LogEntry);
+    /// A container's log has been searched up to its line of this time.
+    fn searched(&mut self, owner: &LogOwner, until: Timestamp);
+    /// A log cannot be read. The search continues with the others.
+    fn failed(&mut self, error: Error);
+    /// Called often while the search makes progress. False ends it.
+    fn proceed(&mut self) -> bool;
+}
+
+/// One task's log.
+struct Source {
+    container_id: String,
+    owner: LogOwner,
+    path: PathBuf,
+    is_archived: bool,
+    filter: LogFilter,
+    tail: Option<Tail>,
+    /// The files, newest first, once they are open.
+    segments: Option<Vec<LogSegment>>,
+    scanner: Option<Box<Scanner>>,
+}
+
+impl Runtime {
+    /// Passes the matching lines of the selected tasks to `sink`, oldest first.
+    ///
+    /// # Errors
+    /// The containers or the archive cannot be listed.
+    pub fn search_task_logs(&self, query: &LogQuery, sink: &mut dyn LogSink) -> Result<()> {
+        let archive = self.log_archive();
+        let mut sources = self.select_logs(query, sink)?;
+        sources.sort_by_key(|source| Reverse(source.owner.created));
+        if let Some(limit) = query.tail {
+            limit_to_tails(&mut sources, &archive, query, limit, sink);
+        }
+        // By the time of the next line.
+        let mut queue = BTreeMap::new();
+        for (index, source) in sources.into_iter().rev().enumerate() {
+            queue.insert((source.owner.created, index), Box::new(source));
+        }
+        while sink.proceed()
+            && let Some(((_, index), mut source)) = queue.pop_first()
+        {
+            match source.advance(&archive, sink) {
+                Ok(next) => queue.extend(next.map(|time| ((time, index), source))),
+                Err(error) => sink.failed(Error::file_error("read", &source.path)(error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the containers before the archive, so that a log which moves meanwhile is not missed.
+    fn select_logs(&self, query: &LogQuery, sink: &mut dyn LogSink) -> Result<Vec<Source>> {
+        let mut sources = BTreeMap::new();
+        let mut add = |id: &String, owner: LogOwner, path, is_archived| {
+            let since = query.filter.since.max(query.resume_at.get(&owner.task_id).copied());
+            let (container_id, filter) = (id.clone(), LogFilter { since, ..query.filter.clone() });
+            let source =
+                Source { container_id, owner, path, is_archived, filter, tail: None, segments: None, scanner: None };
+            sources.insert(id.clone(), source);
+        };
+        for id in self.all_container_ids()?.iter() {
+            let paths = self.container_paths(id);
+            let names =
+                [paths.config_file(), paths.config_file_during_removal(true), paths.config_file_during_removal(false)];
+            match names.iter().find_map(|path| files::load_json::<ContainerRecord>(path).transpose()) {
+                Some(Ok(record)) => {
+                    let Some(owner) = LogOwner::of(&record).filter(|owner| sink.select(owner)) else { continue };
+                    match readable_log_path(&record.config.log, &paths) {
+                        Some(path) => add(id, owner, path, false),
+                        None => sink.failed(Error::LogNotReadable),
+                    }
+                }
+                Some(Err(error)) => sink.failed(error),
+                None => {}
+            }
+        }
+        let archive = self.log_archive();
+        for id in archive.ids()? {
+            match archive.load_manifest(&id) {
+                _ if !sink.proceed() => break,
+                Ok(Some(manifest)) if sink.select(&manifest.owner) => {
+                    add(&id, manifest.owner, archive.log_path(&id), true)
+                }
+                Ok(_) => {}
+                Err(error) => sink.failed(error),
+            }
+        }
+        Ok(sources.into_values().collect())
+    }
+}
+
+/// `sources` is ordered newest first.
+fn limit_to_tails(
+    sources: &mut Vec<Source>,
+    archive: &LogArchive,
+    query: &LogQuery,
+    limit: usize,
+    sink: &mut dyn LogSink,
+) {
+    let mut left_in_slot = BTreeMap::new();
+    sources.retain_mut(|source| {
+        let mut own = limit;
+        let slot = (source.owner.service_id.clone(), source.owner.slot);
+        let left = if source.is_archived { left_in_slot.entry(slot).or_insert(limit) } else { &mut own };
+        if query.resume_at.contains_key(&source.owner.task_id) {
+            *left = 0;
+            return true;
+        }
+        if source.is_archived && *left == 0 {
+            return false;
+        }
+        let found = source.open(archive).and_then(|segments| {
+            let tail = find_tail(&segments, &source.filter, *left, &mut || sink.proceed())?;
+            *left -= tail.length;
+            source.tail = Some(tail);
+            // A container's files may rotate. Archived ones do not, and may be too many to keep open.
+            source.segments = (!source.is_archived).then_some(segments);
+            Ok(())
+        });
+        found.map_err(|error| sink.failed(Error::file_error("read", &source.path)(error))).is_ok()
+    });
+}
+
+impl Source {
+    fn open(&self, archive: &LogArchive) -> io::Result<Vec<LogSegment>> {
+        let mut segments = open_segments(&self.path, |_| false)?;
+        // The container's files are complete until the archive has them.
+        if !self.is_archived && archive.contains(&self.container_id) {
+            segments = open_segments(&archive.log_path(&self.container_id), |_| false)?;
+        }
+        segments.retain(|segment| self.filter.since.is_none_or(|since| !segment.is_older_than(since)));
+        Ok(segments)
+    }
+
+    /// Passes on the line that is due, if any, and returns the time of the next one.
+    fn advance(&mut self, archive: &LogArchive, sink: &mut dyn LogSink) -> io::Result<Option<Timestamp>> {
+        let scanner = match &mut self.scanner {
+            Some(scanner) => scanner,
+            None => {
+                let segments = self.segments.take().map_or_else(|| self.open(archive), Ok)?;
+                self.segments = (!self.is_archived).then(|| segments.clone());
+                let start = self.tail.map_or(Position::START, |tail| tail.start);
+                self.scanner.insert(Box::new(Scanner::new(segments, start, self.filter.clone())))
+            }
+        };
+        match (scanner.lines.pop_front(), &mut self.tail) {
+            (Some(_), Some(tail)) if tail.skip > 0 => tail.skip -= 1,
+            (Some(line), _) => sink.line(&self.owner, line),
+            (None, _) => {}
+        }
+        while scanner.lines.is_empty() && sink.proceed() {
+            if !scanner.scan_block()? {
+                if let Some(segments) = &self.segments {
+                    sink.searched(&self.owner, last_line_time(segments)?);
+                }
+                break;
+            }
+        }
+        Ok(scanner.lines.front().map(|line| line.time))
+    }
+}

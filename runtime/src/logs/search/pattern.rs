@@ -1,0 +1,89 @@
+//! A `--grep` pattern, and a looser form of it that finds candidates in a log file without parsing it. Pure.
+
+use regex::bytes::{Regex, RegexBuilder};
+use regex_syntax::ParserBuilder;
+use regex_syntax::hir::{Class, ClassBytes, ClassBytesRange, ClassUnicode, ClassUnicodeRange, Hir, HirKind};
+
+use crate::error::{Error, Result};
+
+const PATTERN_BYTES_MAX: usize = 4096;
+/// The memory that a compiled pattern may take.
+const COMPILED_BYTES_MAX: usize = 4 << 20;
+/// The characters that the JSON format escapes.
+const ESCAPED: [(u8, u8); 3] = [(0, 0x1f), (b'"', b'"'), (b'\\', b'\\')];
+/// Matches any of them in its escaped form.
+const ESCAPE: &str = r#"\\(?:["\\bfrt]|u00[0-9a-f]{2})"#;
+
+/// A regular expression for log lines.
+#[derive(Debug, Clone)]
+pub struct LogPattern {
+    exact: Regex,
+    /// Matches within every stored entry whose text `exact` matches, and never a newline. `None` if it is too large.
+    pub(super) stored: Option<Regex>,
+}
+
+impl LogPattern {
+    /// Compiles a pattern in the syntax of the `regex` crate.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if it is malformed or too large.
+    pub fn new(pattern: &str, ignore_case: bool) -> Result<Self> {
+        let invalid = |cause: String| Error::InvalidConfig(format!("invalid search pattern: {cause}"));
+        if pattern.len() > PATTERN_BYTES_MAX || pattern.contains('\n') {
+            return Err(invalid(format!("it must be one line of at most {PATTERN_BYTES_MAX} bytes")));
+        }
+        let compile = |text: &str, ignore_case| {
+            RegexBuilder::new(text).case_insensitive(ignore_case).size_limit(COMPILED_BYTES_MAX).build()
+        };
+        let exact = compile(pattern, ignore_case)
+            .map_err(|error| invalid(format!("{error}\nCorrect it, or search for plain text with --fixed-strings")))?;
+        let parsed = ParserBuilder::new().utf8(false).case_insensitive(ignore_case).build().parse(pattern);
+        Ok(Self { exact, stored: parsed.ok().and_then(|parsed| compile(&stored_form(&parsed), false).ok()) })
+    }
+
+    /// Whether it matches a line, not counting the line's LF or CRLF.
+    pub fn is_match(&self, line: &[u8]) -> bool {
+        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        self.exact.is_match(line.strip_suffix(b"\r").unwrap_or(line))
+    }
+}
+
+/// Drops anchors and word boundaries, and lets each character match its escaped form too.
+fn stored_form(pattern: &Hir) -> String {
+    let join = |parts: &[Hir], separator| parts.iter().map(stored_form).collect::<Vec<_>>().join(separator);
+    match pattern.kind() {
+        HirKind::Empty | HirKind::Look(_) => String::new(),
+        HirKind::Literal(literal) => literal.0.iter().copied().map(stored_byte).collect(),
+        HirKind::Class(class) => stored_class(class.clone()),
+        HirKind::Repetition(repeated) => {
+            let max = repeated.max.map(|max| max.to_string()).unwrap_or_default();
+            format!("(?:{}){{{},{max}}}", stored_form(&repeated.sub), repeated.min)
+        }
+        HirKind::Capture(group) => stored_form(&group.sub),
+        HirKind::Concat(parts) => join(parts, ""),
+        HirKind::Alternation(parts) => format!("(?:{})", join(parts, "|")),
+    }
+}
+
+fn stored_byte(byte: u8) -> String {
+    match byte {
+        b'"' | b'\\' => format!(r"\\?\x{byte:02x}"),
+        _ => stored_class(Class::Bytes(ClassBytes::new([ClassBytesRange::new(byte, byte)]))),
+    }
+}
+
+fn stored_class(mut class: Class) -> String {
+    let overlaps = |start: u32, end: u32| ESCAPED.iter().any(|it| start <= u32::from(it.1) && end >= u32::from(it.0));
+    let has_escaped = match &mut class {
+        Class::Unicode(class) => {
+            class.difference(&ClassUnicode::new([ClassUnicodeRange::new('\n', '\n')]));
+            class.iter().any(|range| overlaps(range.start().into(), range.end().into()))
+        }
+        Class::Bytes(class) => {
+            class.difference(&ClassBytes::new([ClassBytesRange::new(b'\n', b'\n')]));
+            class.iter().any(|range| overlaps(range.start().into(), range.end().into()))
+        }
+    };
+    let class = Hir::class(class);
+    if has_escaped { format!("(?:{class}|{ESCAPE})") } else { class.to_string() }
+}

@@ -1,0 +1,93 @@
+//! Finds where the last matching lines of a log begin, without keeping them in memory.
+
+use std::collections::VecDeque;
+use std::io;
+
+use jiff::Timestamp;
+
+use super::LogFilter;
+use super::scanner::{Position, Scanner};
+use crate::logs::entry::parse_log_line;
+use crate::logs::lines::is_continued;
+use crate::logs::part::{LogSegment, TailMatch};
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tail {
+    pub(super) start: Position,
+    /// The matches after `start` that precede the tail.
+    pub(super) skip: usize,
+    /// The matches in the tail.
+    pub(super) length: usize,
+}
+
+/// Locates the last `limit` matches. Gives up when `proceed` returns false.
+pub(super) fn find_tail(
+    segments: &[LogSegment],
+    filter: &LogFilter,
+    limit: usize,
+    proceed: &mut dyn FnMut() -> bool,
+) -> io::Result<Tail> {
+    if limit == 0 {
+        return Ok(Tail::default());
+    }
+    let start = match filter.pattern {
+        Some(_) => Position::START,
+        // One more, because this finds only the last part of a long line.
+        None => seek_backwards(segments, filter, limit.saturating_add(1), proceed)?,
+    };
+    let mut scanner = Scanner::new(segments.to_vec(), start, filter.clone());
+    // Positions, each with the number of matches before it.
+    let (mut best, mut later, mut count) = ((start, 0), VecDeque::new(), 0);
+    while proceed() {
+        let position = scanner.position();
+        if !scanner.scan_block()? {
+            break;
+        }
+        if let Some(position) = position {
+            if later.back().is_some_and(|(_, before)| *before == count) {
+                later.pop_back();
+            }
+            later.push_back((position, count));
+        }
+        count += scanner.lines.drain(..).count();
+        while let Some(&next) = later.front().filter(|(_, before)| *before <= count.saturating_sub(limit)) {
+            best = next;
+            later.pop_front();
+        }
+    }
+    Ok(Tail { start: best.0, skip: (count - best.1).saturating_sub(limit), length: count.min(limit) })
+}
+
+fn seek_backwards(
+    segments: &[LogSegment],
+    filter: &LogFilter,
+    mut left: usize,
+    proceed: &mut dyn FnMut() -> bool,
+) -> io::Result<Position> {
+    for (index, segment) in segments.iter().enumerate() {
+        let offset = segment.find_tail_start(&mut left, |line| match parse_log_line(line) {
+            _ if !proceed() => TailMatch::Ends,
+            Some(entry) if !is_continued(&entry) && filter.accepts(&entry) => TailMatch::Counts,
+            _ => TailMatch::Passes,
+        })?;
+        if left == 0 {
+            return Ok(Position { files: index + 1, offset });
+        }
+    }
+    Ok(Position::START)
+}
+
+/// The time of the last complete line, or the epoch.
+pub(super) fn last_line_time(segments: &[LogSegment]) -> io::Result<Timestamp> {
+    let (mut time, mut left) = (Timestamp::UNIX_EPOCH, 1);
+    for segment in segments {
+        segment.find_tail_start(&mut left, |line| match parse_log_line(line).filter(|entry| !is_continued(entry)) {
+            Some(entry) => {
+                time = entry.time;
+                TailMatch::Counts
+            }
+            None => TailMatch::Passes,
+        })?;
+    }
+    Ok(time)
+}
