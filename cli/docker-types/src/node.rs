@@ -34,6 +34,11 @@ impl Node {
         self.description.hostname.as_deref().unwrap_or_default()
     }
 
+    /// Why the node can start no task. Docker has no state for that, so the state is `ready`.
+    pub fn unready_reason(&self) -> Option<&str> {
+        self.status.message.as_deref()?.strip_prefix(skep_cluster::model::Node::UNREADY_PREFIX)
+    }
+
     /// Whether a new binary is installed there, and the agent still runs the old one.
     pub fn is_restart_pending(&self) -> bool {
         self.status.message.as_deref() == Some(skep_cluster::model::Node::RESTART_PENDING)

@@ -39,6 +39,13 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     }
 }
 
+fn format_state(node: &SwarmNode) -> String {
+    match node.unready_reason() {
+        Some(_) => "Unready".to_owned(),
+        None => capitalize(node.status.state.as_deref().unwrap_or_default()),
+    }
+}
+
 fn format_manager_status(node: &SwarmNode) -> String {
     let Some(status) = &node.manager_status else { return String::new() };
     let word = match status.leader {
@@ -89,7 +96,7 @@ fn node_table_row(node: &SwarmNode, own: &str, tls_status: &str, is_default_tabl
         "IDAndSelf": format!("{} {}", node.id, if is_self { "*" } else { " " }),
         "Self": is_self,
         "Hostname": node.hostname(),
-        "Status": capitalize(node.status.state.as_deref().unwrap_or_default()),
+        "Status": format_state(node),
         "Availability": capitalize(node.spec.availability.as_deref().unwrap_or_default()),
         "ManagerStatus": format_manager_status(node),
         "TLSStatus": tls_status,
@@ -152,7 +159,7 @@ fn format_node_pretty(node: &SwarmNode) -> String {
     let message = node.status.message.as_ref().filter(|message| !message.is_empty());
     page.push_str(&format!(
         "Status:\n State:\t\t\t{}\n{} Availability:         \t{}\n Address:\t\t{}\n",
-        capitalize(or_empty(&node.status.state)),
+        format_state(node),
         message.map(|message| format!(" Message:\t\t{message}\n")).unwrap_or_default(),
         capitalize(or_empty(&node.spec.availability)),
         or_empty(&node.status.addr)

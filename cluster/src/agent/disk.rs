@@ -55,6 +55,8 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<PathBuf, Content>,
+    /// Writes that have failed. They are queued again when a probe succeeds.
+    failed: BTreeMap<PathBuf, Content>,
     /// A queued write must not wait for the throttling delay.
     is_urgent: bool,
     closed: bool,
@@ -112,12 +114,21 @@ impl Queue {
     fn write_state_file(&self, path: &Path, content: Content) {
         let is_probe = matches!(content, Content::Probe(_));
         self.lock().is_writing = true;
-        let error = write_state_file(path, content).err().map(|error| format_error_chain(&error));
+        let error = write_state_file(path, &content).err().map(|error| format_error_chain(&error));
         if let Some(error) = error.as_ref().filter(|_| !is_probe) {
             tracing::error!(%error, "cannot write the worker's state");
         }
         let mut state = self.lock();
         state.is_writing = false;
+        match (is_probe, &error) {
+            (true, None) => {
+                for (path, content) in std::mem::take(&mut state.failed) {
+                    state.files.entry(path).or_insert(content);
+                }
+            }
+            (false, Some(_)) => _ = state.failed.insert(path.to_owned(), content),
+            _ => {}
+        }
         state.refusal = if is_probe && error.is_none() { None } else { state.refusal.take().or(error) };
         if state.refusal.is_none() {
             state.noticed = None;
@@ -133,6 +144,7 @@ impl Queue {
         let mut state = state.unwrap_or_else(PoisonError::into_inner);
         state.is_urgent = false;
         let files = std::mem::take(&mut state.files);
+        state.failed.retain(|path, _| !files.contains_key(path));
         (!files.is_empty()).then_some(files)
     }
 }
@@ -277,13 +289,13 @@ impl Drop for WorkerStateDir {
     }
 }
 
-fn write_state_file(path: &Path, content: Content) -> Result<(), FileError> {
+fn write_state_file(path: &Path, content: &Content) -> Result<(), FileError> {
     let replace = |bytes: &[u8]| files::replace(path, bytes, 0o600, Durability::Durable);
     match content {
-        Content::Bytes(bytes) => replace(&bytes),
-        Content::Task(bytes) => files::replace(path, &bytes, 0o600, Durability::Whole),
+        Content::Bytes(bytes) => replace(bytes),
+        Content::Task(bytes) => files::replace(path, bytes, 0o600, Durability::Whole),
         Content::Tables(network) => replace(&WorkerState::from(network.tables.clone()).encode_to_vec()),
-        Content::Probe(other) => write_probe_files(path).and_then(|()| write_probe_files(&other)),
+        Content::Probe(other) => write_probe_files(path).and_then(|()| write_probe_files(other)),
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),
             _ => Ok(()),
@@ -294,11 +306,11 @@ fn write_state_file(path: &Path, content: Content) -> Result<(), FileError> {
 fn write_probe_files(path: &Path) -> Result<(), FileError> {
     let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
     let made = empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
-    let made = made.and_then(|()| write_state_file(path, Content::Bytes([0_u8].repeat(PROBE_BYTES))));
+    let made = made.and_then(|()| write_state_file(path, &Content::Bytes([0_u8].repeat(PROBE_BYTES))));
     for file in empty {
         std::fs::remove_file(file).ok();
     }
-    made.and_then(|()| write_state_file(path, Content::Nothing))
+    made.and_then(|()| write_state_file(path, &Content::Nothing))
 }
 
 #[cfg(test)]
@@ -331,6 +343,29 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_write_is_repeated_unless_a_newer_one_replaces_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, run_dir) = (directory.path().join("blocked"), directory.path().to_owned());
+        let disk = WorkerStateDir { root, run_dir, queue: Arc::default(), writer: None };
+        disk.queue.lock().closed = true;
+        let work = || {
+            while let Some(files) = disk.queue.wait_for_queued_writes(Duration::ZERO) {
+                files.into_iter().for_each(|(path, content)| disk.queue.write_state_file(&path, content));
+            }
+        };
+        std::fs::write(&disk.root, b"").unwrap();
+        disk.store_lease_expiry(7);
+        disk.store_task(&Task { id: "a".into(), ..Task::default() });
+        work();
+        std::fs::remove_file(&disk.root).unwrap();
+        std::fs::create_dir_all(disk.root.join("tasks")).unwrap();
+        disk.remove_task("a");
+        disk.check_health(Instant::now(), Timing::default());
+        work();
+        assert_eq!((disk.load_lease_expiry().unwrap(), disk.load_tasks().unwrap()), (Some(7), Vec::new()));
+    }
+
+    #[test]
     fn a_disk_that_refuses_or_hangs_is_told_of_until_it_works() {
         let directory = tempfile::tempdir().unwrap();
         let run_dir = directory.path().to_owned();
@@ -352,6 +387,8 @@ mod tests {
         std::fs::remove_file(&disk.root).unwrap();
         std::fs::create_dir(&disk.root).unwrap();
         work();
+        // The write that had failed.
+        work();
         assert_eq!(trouble(15), None);
         disk.queue.lock().is_writing = true;
         assert_eq!((trouble(20), trouble(79)), (None, None));
@@ -362,7 +399,7 @@ mod tests {
         assert!(trouble(85).is_some());
         work();
         assert!(trouble(90).unwrap().contains("probe.9"));
-        assert_eq!(std::fs::read_dir(&disk.root).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(&disk.root).unwrap().count(), 2, "the lease and probe.9");
         std::fs::remove_dir(disk.root.join("probe.9")).unwrap();
         work();
         // The disk is well, and the memory is not.

@@ -7,11 +7,13 @@
 pub(crate) mod assigned;
 mod disk;
 mod drains;
+mod health;
 mod lease;
 mod meter;
 mod network;
 mod publisher;
 mod reporter;
+mod retry_limit;
 mod secrets;
 mod session;
 mod statistics;
@@ -20,6 +22,7 @@ mod task;
 mod tunnel;
 mod worker;
 
+pub(crate) use health::HealthState;
 pub(crate) use worker::LocalTasks;
 
 use std::error::Error;
@@ -119,8 +122,8 @@ pub(crate) struct AgentConfig {
     pub authority: watch::Sender<NodeAuthority>,
     /// Publishes why the node has had no session for some time, while that lasts.
     pub trouble: watch::Sender<Option<String>>,
-    /// Publishes why the node cannot write to disk, as reported to the leader; empty while it can.
-    pub disk_trouble: watch::Sender<String>,
+    /// The node's health, as reported to the leader.
+    pub health: HealthState,
     /// Time limits of calls to the managers.
     pub timing: Timing,
     /// The clock and the random number generator.
@@ -151,7 +154,7 @@ impl Agent {
         let mut worker = Worker::start(self.config.clone(), stop.clone())?;
         tokio::select! {
             () = stop.cancelled() => session::announce_restart(&self.config).await,
-            () = self.maintain_leader_session(&mut worker) => {}
+            () = crate::liveness::watch("session", self.maintain_leader_session(&mut worker)) => {}
         }
         worker.stop().await;
         Ok(())
@@ -168,7 +171,7 @@ impl Agent {
                 registered = true;
                 self.config.trouble.send_replace(None);
             };
-            self.config.managers.find().await;
+            crate::liveness::waiting("a manager that answers", self.config.managers.find()).await;
             let error = session::run_leader_session(&self.config, worker, taken_in).await;
             if registered {
                 backoff = BACKOFF_MIN;

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 use tracing::field::Empty;
 
+use super::HealthState;
 use crate::env::AgentEnv;
 use crate::executor::{Executor, NetworkConfigResult, NodeNetwork};
 use crate::model::NetworkId;
@@ -86,6 +87,7 @@ impl ResyncSchedule {
 pub(super) async fn reconcile_data_plane(
     executor: Arc<dyn Executor>,
     AgentEnv { clock, measures, .. }: AgentEnv,
+    health: HealthState,
     mut wanted: watch::Receiver<Option<DesiredNetwork>>,
     carried: watch::Sender<DataPlaneStatus>,
     stop: CancellationToken,
@@ -96,6 +98,18 @@ pub(super) async fn reconcile_data_plane(
     // The previous attempt's error.
     let mut lasting: Option<String> = None;
     let mut looks = ResyncSchedule::default();
+    let configure = |network: Arc<NodeNetwork>| {
+        let (health, clock, executor) = (&health, clock.as_ref(), &executor);
+        async move {
+            health
+                .observe_network_change(
+                    clock,
+                    &network,
+                    crate::liveness::step("a change of the node's networks", executor.configure_network(&network)),
+                )
+                .await
+        }
+    };
     loop {
         let begun = clock.instant();
         let newest = looks.next_desired_state(|| wanted.borrow_and_update().clone());
@@ -114,7 +128,7 @@ pub(super) async fn reconcile_data_plane(
         let pause = match newest {
             None => Duration::MAX,
             // A half-made change is not interrupted, or the kernel and the plan would differ until the next one.
-            Some(DesiredNetwork { network, set }) => match traced(span, executor.configure_network(&network)).await {
+            Some(DesiredNetwork { network, set }) => match traced(span, configure(network.clone())).await {
                 Ok(NetworkConfigResult { missing, trouble, changes }) => {
                     let took = clock.instant().saturating_duration_since(begun);
                     measures.observe_network_apply(took, if is_news { 0 } else { changes });
@@ -244,7 +258,14 @@ mod tests {
         let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
         let machine = Arc::new(Machine { never: true, ..Machine::default() });
-        let running = tokio::spawn(reconcile_data_plane(machine, AgentEnv::system(), receiver, sender, stop.clone()));
+        let running = tokio::spawn(reconcile_data_plane(
+            machine,
+            AgentEnv::system(),
+            HealthState::default(),
+            receiver,
+            sender,
+            stop.clone(),
+        ));
         for name in ["1", "2"] {
             let newest = wanted(name);
             wanting.send(Some(newest.clone())).unwrap();
@@ -265,6 +286,7 @@ mod tests {
         let running = tokio::spawn(reconcile_data_plane(
             Arc::new(Machine::default()),
             AgentEnv::system(),
+            HealthState::default(),
             receiver,
             sender,
             stop.clone(),
@@ -298,8 +320,14 @@ mod tests {
             let machine = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
             let surroundings = AgentEnv { clock: clock.clone(), ..AgentEnv::system() };
             let carried = watch::Sender::default();
-            let running =
-                tokio::spawn(reconcile_data_plane(machine.clone(), surroundings, receiver, carried, stop.clone()));
+            let running = tokio::spawn(reconcile_data_plane(
+                machine.clone(),
+                surroundings,
+                HealthState::default(),
+                receiver,
+                carried,
+                stop.clone(),
+            ));
             let last = (0..).take_while(|number| apart * *number < RESYNC_INTERVAL * 7 / 2).last().unwrap();
             for number in 0..=last {
                 let network = NodeNetwork { data_path_addr: number.to_string(), ..NodeNetwork::default() };

@@ -131,7 +131,8 @@ async fn register_and_run_session(
     let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?)
         .max_decoding_message_size(MESSAGE_MAX);
     // A node that cannot describe itself is still a node.
-    let description = crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
+    let description =
+        crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
     let mut authority = config.authority.subscribe();
     let standing = authority.borrow_and_update().clone();
     let request = SessionRequest {

@@ -104,12 +104,16 @@ impl Worker {
         let network = watch::Sender::new(None);
         let blobs = watch::Sender::new(SecretCache::default());
         let mut running = JoinSet::new();
-        running.spawn(network::reconcile_data_plane(
-            config.executor.clone(),
-            config.surroundings.clone(),
-            network.subscribe(),
-            carried,
-            stop.clone(),
+        running.spawn(crate::liveness::watch(
+            "network reconciler",
+            network::reconcile_data_plane(
+                config.executor.clone(),
+                config.surroundings.clone(),
+                config.health.clone(),
+                network.subscribe(),
+                carried,
+                stop.clone(),
+            ),
         ));
         let local = LocalTasks::default();
         let (clock, length) = (config.surroundings.clock.clone(), config.timing.self_fence_timeout());
@@ -163,6 +167,8 @@ impl Worker {
             worker.local.clone(),
             surroundings,
         ));
+        let AgentConfig { health, executor, surroundings, .. } = worker.config.clone();
+        worker.running.spawn(health.measure_host_periodically(executor, surroundings.clock));
         Ok(worker)
     }
 
@@ -279,7 +285,9 @@ impl Worker {
         let controller = self.config.executor.controller(&task);
         let manager = TaskManager::new(Task::clone(&task), receiver, controller, self.shared.clone());
         let span = tracing::info_span!("task", task.id = %task.id, service.id = %task.service_id);
-        let handle = self.running.spawn(manager.run_until_task_removed().instrument(span));
+        let handle = self
+            .running
+            .spawn(crate::liveness::watch("task manager", manager.run_until_task_removed()).instrument(span));
         self.managed.insert(task.id.clone(), Managed { wanted, task: handle });
     }
 

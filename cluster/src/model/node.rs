@@ -70,9 +70,10 @@ pub struct Node {
 impl Node {
     /// The status message of a node that has left the swarm.
     pub(crate) const LEFT_MESSAGE: &str = "the node left the swarm";
-    /// Prefix of the status message of a node that cannot write to its disk. It is stored, and other releases match on
-    /// it.
-    const DISK_ERROR_PREFIX: &str = "takes no new tasks: ";
+    /// Prefix of the status message of a node that can start no task. It is stored, and other releases match on it.
+    pub const UNREADY_PREFIX: &str = "takes no new tasks: ";
+    /// What follows that prefix if the networks are the cause, and not the disk.
+    pub(crate) const NETWORK_ERROR_PREFIX: &str = "cannot change its networks: ";
 
     /// The status message of a node whose binary was replaced while its agent runs.
     pub const RESTART_PENDING: &str = "restart pending: a new skep binary is installed; run \"systemctl restart \
@@ -81,21 +82,37 @@ impl Node {
     /// Whether the status message reports the same condition as `message`. Details of a disk failure do not count: each change is
     /// a write to the Raft log.
     pub(crate) fn has_equivalent_status_message(&self, message: &str) -> bool {
-        let condition =
-            |message: &str| (message.starts_with(Self::DISK_ERROR_PREFIX), message == Self::RESTART_PENDING);
+        if self.has_network_error() || Self::is_network_error(message) {
+            return self.status.message == message;
+        }
+        let condition = |message: &str| (message.starts_with(Self::UNREADY_PREFIX), message == Self::RESTART_PENDING);
         condition(&self.status.message) == condition(message)
     }
 
-    /// The status message of a live node that reports this disk error. Sanitized and truncated, since every manager
+    /// The status message of a live node that reports why it is unready. Sanitized and truncated, since every manager
     /// stores it and terminals print it.
     pub(crate) fn disk_error_message(disk_trouble: &str) -> String {
         let told: String = disk_trouble.chars().filter(|letter| !letter.is_control()).take(400).collect();
-        if told.is_empty() { told } else { format!("{}{told}", Self::DISK_ERROR_PREFIX) }
+        if told.is_empty() { told } else { format!("{}{told}", Self::UNREADY_PREFIX) }
     }
 
-    /// Whether the node's disk is full, read-only or hung. Running tasks may continue, but none can start.
+    /// Whether the node cannot write or cannot change its networks. Running tasks may continue, but none can start.
     pub(crate) fn has_disk_error(&self) -> bool {
-        self.status.message.starts_with(Self::DISK_ERROR_PREFIX)
+        self.unready_reason().is_some()
+    }
+
+    /// Why the node can start no task although its agent is connected.
+    pub fn unready_reason(&self) -> Option<&str> {
+        self.status.message.strip_prefix(Self::UNREADY_PREFIX)
+    }
+
+    /// Whether the node is unready because it cannot change its networks.
+    pub(crate) fn has_network_error(&self) -> bool {
+        Self::is_network_error(&self.status.message)
+    }
+
+    fn is_network_error(message: &str) -> bool {
+        message.strip_prefix(Self::UNREADY_PREFIX).is_some_and(|reason| reason.starts_with(Self::NETWORK_ERROR_PREFIX))
     }
 
     /// The node's hostname; empty until it first registers.

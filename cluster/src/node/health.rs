@@ -56,7 +56,7 @@ impl Vitals {
             Some(SwarmStatus::Outside) => Some("this node is in no swarm".to_owned()),
             Some(SwarmStatus::Locked) => Some(super::NodeError::Locked.to_string()),
             Some(SwarmStatus::Damaged(reason)) => Some(reason),
-            Some(SwarmStatus::Member(active)) => active.health_error(),
+            Some(SwarmStatus::Member(active)) => active.health_error().or_else(|| active.health.serving_error()),
         }
     }
 

@@ -159,7 +159,13 @@ fn lacking(session_id: &str) -> Request<HeartbeatRequest> {
 async fn a_node_takes_no_tasks_while_it_says_that_it_cannot_write() {
     with_one_node(async |store, dispatcher| {
         let (session, _stream) = register(dispatcher, 0).await;
-        for (told, shown) in [("read-only\n", "takes no new tasks: read-only"), ("", "")] {
+        for (told, shown) in [
+            ("read-only\n", "takes no new tasks: read-only"),
+            ("full", "takes no new tasks: read-only"),
+            ("cannot change its networks: a", "takes no new tasks: cannot change its networks: a"),
+            ("cannot change its networks: b", "takes no new tasks: cannot change its networks: b"),
+            ("", ""),
+        ] {
             let beat =
                 HeartbeatRequest { session_id: session.clone(), disk_trouble: told.into(), ..Default::default() };
             dispatcher.heartbeat(from_node(0, beat)).await.unwrap();
@@ -304,4 +310,25 @@ async fn a_copy_of_a_machine_is_refused_and_a_node_that_has_moved_is_not() {
     assert!(moved.is_ok());
     stop.cancel();
     running.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_reports_reach_the_leader_without_a_write_and_end_with_the_session() {
+    with_one_node(async |store, dispatcher| {
+        let (session, _stream) = register(dispatcher, 0).await;
+        let (version, reports) = (store.view().version(), dispatcher.node_reports());
+        let beat = HeartbeatRequest { session_id: session, ..Default::default() };
+        for time_ns in 1..4 {
+            let health = Some(crate::api::NodeHealth { time_ns, ..Default::default() });
+            let request = HeartbeatRequest { health: health.clone(), ..beat.clone() };
+            dispatcher.heartbeat(from_node(0, request)).await.unwrap();
+            assert_eq!(reports.snapshot()["node0"].health, health);
+        }
+        dispatcher.heartbeat(from_node(0, HeartbeatRequest { returns: true, ..beat })).await.unwrap();
+        assert!(reports.snapshot()["node0"].health.is_some(), "a restarting agent is not an old release");
+        assert_eq!(store.view().version(), version);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert!(reports.snapshot().is_empty());
+    })
+    .await;
 }

@@ -315,7 +315,7 @@ async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_a
         data_path_addr: "192.168.1.1".into(),
         session: watch::Sender::new(None),
         trouble: watch::Sender::new(None),
-        disk_trouble: watch::Sender::default(),
+        health: crate::agent::HealthState::default(),
         authority: watch::Sender::default(),
         drain: Duration::ZERO,
         timing: Timing::default(),

@@ -7,10 +7,12 @@ use std::time::Instant;
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use skep_routes::config::{Challenge, ChallengeResponse, Entry, ServiceRoutes, Settings};
+use skep_routes::{Middleware, Route};
 
 use crate::lock;
 use crate::metrics::RouteMetrics;
 use crate::middleware::CompileError;
+use crate::outage::RouteFailure;
 use crate::route::CompiledRoute;
 use crate::router::Router;
 use crate::state::State;
@@ -165,6 +167,36 @@ impl Configuration {
             }
         }
         tables
+    }
+
+    pub(crate) fn route_failures(&self) -> Vec<RouteFailure> {
+        let mut failures = Vec::new();
+        if self.upstreams.with_outage().is_empty() {
+            return failures;
+        }
+        for (entry, _) in self.entries.values() {
+            if let Entry::Routes(service) = &**entry {
+                failures.extend(service.routes.iter().filter_map(|route| self.route_failure(service, route)));
+            }
+        }
+        failures
+    }
+
+    fn route_failure(&self, service: &ServiceRoutes, route: &Route) -> Option<RouteFailure> {
+        let tasks = route.target.iter().map(|target| (Some(target), "", format!("port {}", target.port)));
+        let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
+            Middleware::ForwardAuth(auth) => Some((auth.target.as_ref(), &*auth.url, "forward-auth server".to_owned())),
+            _ => None,
+        });
+        tasks.chain(auth_servers).find_map(|(target, url, name)| {
+            let outage = self.upstreams.outage(target, url)?;
+            Some(RouteFailure {
+                error: format!("{name}: {}", outage.error?),
+                route: route.matcher.to_string(),
+                service_id: service.service_id.clone(),
+                duration: outage.since.elapsed(),
+            })
+        })
     }
 
     pub(crate) fn route_metrics(&self) -> impl Iterator<Item = RouteMetrics> {

@@ -64,6 +64,7 @@ pub(crate) async fn forward(
                 Err(error) => {
                     exchange.progress().error = Some(format!("cannot connect to {}: {error}", backend.id));
                     backend.record_failure(&error);
+                    upstream.suspect_outage();
                     tried.push(backend);
                     continue;
                 }

@@ -20,6 +20,7 @@ mod index;
 mod limits;
 pub mod metrics;
 mod middleware;
+mod outage;
 mod path;
 mod pool;
 pub mod process;
@@ -39,6 +40,7 @@ pub use configuration::Update;
 pub use connection::Scheme;
 pub use limits::Limits;
 pub use metrics::Metrics;
+pub use outage::RouteFailure;
 pub use pool::SocketFactory;
 pub use server::{Options, Proxy};
 

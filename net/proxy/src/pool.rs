@@ -181,6 +181,11 @@ impl Backend {
         Ok(Lease { backend: self.clone(), kind, sender })
     }
 
+    /// Opens a connection, and closes it without a request.
+    pub(crate) async fn probe(self: Arc<Self>, dialer: &Dialer) -> io::Result<()> {
+        tokio::time::timeout(CONNECT_TIMEOUT, self.dial(Kind::Short, dialer)).await?.map(drop)
+    }
+
     async fn dial(&self, kind: Kind, dialer: &Dialer) -> io::Result<Sender> {
         let factory =
             if matches!(self.transport, Transport::Ingress) { &dialer.task_socket } else { &dialer.host_socket };

@@ -21,6 +21,7 @@ use crate::client_stream::{ClientStream, Stream};
 use crate::configuration::Configuration;
 use crate::connection::Connection;
 use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
+use crate::outage::{self, RouteFailure};
 use crate::pool::Dialer;
 use crate::state::State;
 use crate::stream_timeout::StreamExecutor;
@@ -106,8 +107,17 @@ impl Proxy {
                 }
             }
         };
+        let probe = async {
+            loop {
+                sleep(SWEEP_INTERVAL).await;
+                let upstreams =
+                    self.0.configuration.try_lock().map(|it| it.upstreams.with_outage()).unwrap_or_default();
+                outage::probe_all(upstreams, &state.dialer).await;
+            }
+        };
         tokio::select! {
             result = serve => result,
+            never = probe => never,
             never = sweep => never,
         }
     }
@@ -115,6 +125,11 @@ impl Proxy {
     /// Stops accepting, and closes each connection after its next response. Tunnels continue.
     pub fn retire(&self) {
         self.0.state.retired.cancel();
+    }
+
+    /// The routes whose tasks all refuse connections.
+    pub fn route_failures(&self) -> Vec<RouteFailure> {
+        lock(&self.0.configuration).route_failures()
     }
 
     /// The counters.

@@ -10,6 +10,7 @@ use skep_routes::{Protocol, Target};
 use tokio::time::Instant;
 
 use crate::middleware::CompileError;
+use crate::outage::Outage;
 use crate::pool::{Backend, Transport};
 use crate::{lock, tls};
 
@@ -65,6 +66,17 @@ impl Upstreams {
         Ok(upstream)
     }
 
+    /// The upstreams with a suspected or confirmed outage.
+    pub(crate) fn with_outage(&self) -> Vec<Arc<Upstream>> {
+        self.0.values().filter(|upstream| lock(&upstream.outage).is_some()).cloned().collect()
+    }
+
+    /// The outage of `target`, or without one, of the external server at `url`.
+    pub(crate) fn outage(&self, target: Option<&Target>, url: &str) -> Option<Outage> {
+        let service = target.map(|target| Key::Service(target.service_id.clone(), target.port));
+        lock(&self.0.get(&service.unwrap_or_else(|| Key::External(url.to_owned())))?.outage).clone()
+    }
+
     /// Closes idle connections, and forgets the upstreams that nothing refers to.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.0.retain(|_, upstream| Arc::strong_count(upstream) > 1);
@@ -78,6 +90,7 @@ impl Upstreams {
 pub(crate) struct Upstream {
     balancer: Mutex<Balancer>,
     requests: AtomicUsize,
+    pub outage: Mutex<Option<Outage>>,
 }
 
 #[derive(Default)]
@@ -110,6 +123,15 @@ impl Upstream {
         if !(old.is_empty() && tasks.is_empty()) {
             balancer.changed_at = Some(Instant::now());
         }
+    }
+
+    pub(crate) fn backends(&self) -> Vec<Arc<Backend>> {
+        lock(&self.balancer).backends.clone()
+    }
+
+    /// Has the backends probed, after a connection to one has failed.
+    pub(crate) fn suspect_outage(&self) {
+        lock(&self.outage).get_or_insert_with(|| Outage { since: Instant::now(), error: None });
     }
 
     /// When a task was last added or removed.

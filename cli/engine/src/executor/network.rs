@@ -227,10 +227,23 @@ fn build_node_intent(
 pub(super) struct EndpointCache {
     endpoints: (KeyedSet<NetworkEndpoint>, Endpoints),
     services: (KeyedSet<NetworkService>, Services),
+    /// This node, once it has been assigned its networks.
+    node_id: Option<model::NodeId>,
 }
 
 impl EndpointCache {
+    /// The nodes that share an overlay with this one, and their data path addresses. The list starts after this node, so
+    /// that the nodes do not all ping the same one first.
+    pub(super) fn tunnel_peers(&self) -> Option<Vec<(model::NodeId, Ipv4Addr)>> {
+        let own = self.node_id.as_ref()?;
+        let balancers = self.endpoints.0.iter().filter(|it| it.task_id.is_empty() && it.names.is_empty());
+        let others = balancers.filter(|it| it.node_id != *own);
+        let peers: BTreeSet<_> = others.map(|it| (it.node_id < *own, &it.node_id, &it.node_addr)).collect();
+        Some(peers.into_iter().filter_map(|(_, id, address)| Some((id.clone(), address.parse().ok()?))).collect())
+    }
+
     fn refresh_endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
+        self.node_id = Some(network.node_id.clone());
         let ((known, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
         // This node's balancers come with their networks.
         let is_own =

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use skep_cluster::executor::ProxyEntries;
 use skep_common::human::ellipsis;
 use skep_net::PortProtocol;
-use skep_proxy::Metrics;
-use skep_proxy::process::{Ports, error_log_path, listen};
+use skep_proxy::process::{Client, Ports, error_log_path, listen};
 use skep_runtime::Runtime;
 
 use super::configuration::Configuration;
@@ -122,19 +121,19 @@ impl Processes {
         self.error.iter().chain(reported).filter(|error| !error.is_empty())
     }
 
-    /// The metrics of the process that accepts. A sum with retired ones would fall when they exit, which looks like a reset.
-    pub(super) fn metrics(&mut self) -> Option<Metrics> {
-        let mut metrics = None;
+    /// Asks the process that accepts; `None` if there is none, or its release does not know the request.
+    pub(super) fn query<T>(&mut self, request: fn(&mut Client) -> io::Result<T>) -> Option<T> {
+        let mut response = None;
         self.call_each(|process| {
             if !process.status.retired {
-                match process.client.metrics() {
+                match request(&mut process.client) {
                     Err(error) if error.kind() == ErrorKind::Unsupported => {}
-                    result => metrics = Some(result?),
+                    result => response = Some(result?),
                 }
             }
             Ok(())
         });
-        metrics
+        response
     }
 
     fn adopt(&mut self) -> io::Result<()> {

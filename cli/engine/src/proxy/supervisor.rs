@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use skep_cluster::executor::NodeNetwork;
 use skep_net::Finding;
+use skep_proxy::RouteFailure;
+use skep_proxy::process::Client;
 use skep_runtime::Runtime;
 use tokio::sync::Notify;
 
@@ -115,7 +117,17 @@ impl Supervisor {
     /// Fetches the proxy's metrics, if one is running. Blocks.
     pub(crate) fn metrics(&self) -> Option<ProxyMetrics> {
         let _scrape = lock(&self.scrape);
-        lock(&self.state).processes.metrics().map(ProxyMetrics)
+        // A sum with retired processes would fall when they exit, which looks like a reset.
+        lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
+    }
+
+    /// The routes whose tasks refuse the proxy; `None` if that is unknown. Blocks.
+    pub(crate) fn route_failures(&self) -> Option<Vec<RouteFailure>> {
+        let mut state = lock(&self.state);
+        match state.processes.is_idle() {
+            true => state.configuration.is_some().then(Vec::new),
+            false => state.processes.query(Client::route_failures),
+        }
     }
 
     fn reconcile(self: &Arc<Self>, state: &mut State) {

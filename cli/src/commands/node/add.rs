@@ -159,6 +159,9 @@ fn check_member(node: &Node, args: &Add, id: &str, role: Role, key: Option<&Rele
     ensure!(status.success(), "{failure} (see above)");
     let member =
         list_members(node)?.into_iter().find(|member| member.id == id).context("the node was removed meanwhile")?;
+    if let Some(reason) = member.unready_reason() {
+        anyhow::bail!("{failure}: {reason}");
+    }
     let state = member.status.state.unwrap_or_default();
     ensure!(state == "ready", "{failure}: its status is {state}. Run `skep info` there");
     let reachability = member.manager_status.and_then(|status| status.reachability);

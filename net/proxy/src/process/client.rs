@@ -11,7 +11,7 @@ use serde::Serialize;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::protocol::{Connection, Frame, Kind, Ports, Status, WAIT_SLICE};
-use crate::{Metrics, Update};
+use crate::{Metrics, RouteFailure, Update};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_METRICS_BYTES: usize = 16 << 20;
@@ -75,6 +75,12 @@ impl Client {
         serde_json::from_slice(&response.body).map_err(|error| io::Error::new(ErrorKind::Unsupported, error))
     }
 
+    /// The first routes whose tasks all refuse connections.
+    pub fn route_failures(&mut self) -> io::Result<Vec<RouteFailure>> {
+        let response = self.call(Kind::ROUTE_FAILURES, &(), &[], 1)?;
+        serde_json::from_slice(&response.body).map_err(|error| io::Error::new(ErrorKind::Unsupported, error))
+    }
+
     fn call(
         &mut self,
         kind: Kind,
@@ -84,7 +90,8 @@ impl Client {
     ) -> io::Result<Frame> {
         self.connection.time_left = self.timeout.saturating_mul(timeouts);
         self.connection.send(kind, body, descriptors)?;
-        let max_bytes = if kind == Kind::METRICS { MAX_METRICS_BYTES } else { MAX_RESPONSE_BYTES };
+        let lists_routes = matches!(kind, Kind::METRICS | Kind::ROUTE_FAILURES);
+        let max_bytes = if lists_routes { MAX_METRICS_BYTES } else { MAX_RESPONSE_BYTES };
         let response = self.connection.receive(max_bytes)?;
         match response.kind {
             Kind::OK => Ok(response),

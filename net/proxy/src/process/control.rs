@@ -22,6 +22,8 @@ use crate::{Proxy, Update};
 /// These keep the response to an update below the client's limit.
 const MAX_PROBLEMS: usize = 20;
 const MAX_PROBLEM_CHARS: usize = 500;
+/// More than a node reports, so that the agent sees that the list is incomplete.
+const MAX_ROUTE_FAILURES: usize = 100;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const TOO_NEW: &str = "a part of the configuration needs a newer proxy; upgrade this node";
 
@@ -83,6 +85,11 @@ impl Control {
                 connection.send(Kind::OK, &(), &[])
             }
             Kind::METRICS => connection.send(Kind::OK, &self.proxy.metrics(), &[]),
+            Kind::ROUTE_FAILURES => {
+                let mut failures = self.proxy.route_failures();
+                failures.truncate(MAX_ROUTE_FAILURES);
+                connection.send(Kind::OK, &failures, &[])
+            }
             Kind(other) => connection.send(Kind::ERROR, &format!("unknown control request {other}"), &[]),
         }
     }

@@ -184,3 +184,24 @@ async fn an_upgrade_needs_both_sides() {
     write(&mut accept(&task).await.0, SWITCHING).await;
     check(&read_head(&mut client).await, &["502 Bad"]);
 }
+
+#[tokio::test]
+async fn a_route_fails_while_all_its_tasks_refuse_and_recovers_without_traffic() {
+    let routes = [route("a.test", []), Route { target: target("half"), ..route("b.test", []) }];
+    let proxy = Fixture::new(routes).await;
+    let refusing = TcpSocket::new_v4().unwrap();
+    refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    proxy.set_tasks("web", &[refusing.local_addr().unwrap()]);
+    proxy.set_tasks("half", &[refusing.local_addr().unwrap(), echo("two").await]);
+    check(&proxy.get("b.test", "").await, &["task two"]);
+    check(&proxy.get("a.test", "").await, &["502 Bad"]);
+    let wait_for_failures = async |count| {
+        while proxy.proxy.route_failures().len() != count {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    soon(wait_for_failures(1)).await;
+    check(&format!("{:?}", proxy.proxy.route_failures()), &["a.test", "Connection refused", "!b.test"]);
+    let _listener = refusing.listen(8).unwrap();
+    soon(wait_for_failures(0)).await;
+}

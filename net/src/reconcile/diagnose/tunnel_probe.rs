@@ -10,9 +10,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::remote_balancer_addresses;
 use crate::error::{Error, Result};
 use crate::kernel::ping::ping_targets_within;
+use crate::model::intent::OverlayIntent;
 use crate::net::Net;
 use crate::plan;
 use crate::reconcile::linux::Linux;
+use crate::state::NodeRecord;
 
 const UDP_HEADER: usize = 8;
 
@@ -46,25 +48,60 @@ impl Net {
             let Some(ingress) = record.intent.networks.iter().find(|network| network.ingress) else {
                 return Ok(states);
             };
-            let mut balancers = remote_balancer_addresses(&record, ingress);
-            balancers.retain(|(node, _)| nodes.contains(node));
-            let targets: Vec<Ipv4Addr> = balancers.iter().map(|(_, balancer)| *balancer).collect();
-            let (namespace, mtu) = (plan::balancer_namespace(ingress), record.overlay_mtu(ingress));
-            let replies = Linux::new(&self.paths)
-                .run_in_namespace(&namespace, || ping_targets_within(&targets, mtu, timeout))?
-                .map_err(|source| Error::Observe { what: "ping replies", place: namespace.to_string(), source })?;
-            for (node, balancer) in balancers {
-                let state = match replies.get(&balancer) {
-                    None => TunnelState::Silent,
-                    Some(reply) if reply.large => TunnelState::Working,
-                    Some(_) => TunnelState::SmallPacketsOnly,
-                };
-                // A host that has rejoined also has the dead balancer of its former ID.
-                let best = states.entry(node).or_insert(state);
-                *best = state.max(*best);
-            }
+            self.ping_balancers(&record, ingress, nodes, timeout, &mut states)?;
             Ok(states)
         })
+    }
+
+    /// As [`Net::probe_tunnels`], for a caller that repeats it: it does not wait for a change in progress, and uses any
+    /// shared overlay for a node that the ingress network does not lead to.
+    ///
+    /// # Errors
+    /// The node's record cannot be read, or a network's namespace is missing.
+    pub fn ping_nodes(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
+        let mut states = BTreeMap::new();
+        if nodes.is_empty() {
+            return Ok(states);
+        }
+        let Some(record) = self.load_node_record()? else { return Ok(states) };
+        let mut networks: Vec<_> = record.intent.networks.iter().filter(|it| it.lb_address.is_some()).collect();
+        networks.sort_by_key(|network| !network.ingress);
+        for network in networks {
+            self.ping_balancers(&record, network, nodes, timeout, &mut states)?;
+        }
+        Ok(states)
+    }
+
+    /// Pings those of `nodes` that are on the network and not in `states`, and adds them.
+    fn ping_balancers(
+        &self,
+        record: &NodeRecord,
+        network: &OverlayIntent,
+        nodes: &[Ipv4Addr],
+        timeout: Duration,
+        states: &mut BTreeMap<Ipv4Addr, TunnelState>,
+    ) -> Result<()> {
+        let mut balancers = remote_balancer_addresses(record, network);
+        balancers.retain(|(node, _)| nodes.contains(node) && !states.contains_key(node));
+        if balancers.is_empty() {
+            return Ok(());
+        }
+        let targets: Vec<Ipv4Addr> = balancers.iter().map(|(_, balancer)| *balancer).collect();
+        let (namespace, mtu) = (plan::balancer_namespace(network), record.overlay_mtu(network));
+        let replies = Linux::new(&self.paths)
+            .run_in_namespace(&namespace, || ping_targets_within(&targets, mtu, timeout))?
+            .map_err(|source| Error::Observe { what: "ping replies", place: namespace.to_string(), source })?;
+        for (node, balancer) in balancers {
+            let state = match replies.get(&balancer) {
+                None => TunnelState::Silent,
+                Some(reply) if reply.large => TunnelState::Working,
+                Some(_) => TunnelState::SmallPacketsOnly,
+            };
+            // A host that has rejoined also has the dead balancer of its former ID.
+            let best = states.entry(node).or_insert(state);
+            *best = state.max(*best);
+        }
+        Ok(())
     }
 }
 

@@ -1,0 +1,273 @@
+//! What the agent knows about the health of its own node: for heartbeats, `skep info` and `/health`.
+//!
+//! Other loops store their results here, so reading never waits for a disk, a lock file or another process.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::api::NodeHealth;
+use crate::env::{AgentEnv, Clock};
+use crate::executor::{Executor, ExecutorError, NetworkConfigResult, NodeNetwork};
+use crate::model::Node;
+use crate::node_reports::{bounded, bounded_text};
+use crate::timing::Timing;
+
+/// Network changes that keep failing for this many milliseconds (before scaling) are reported.
+const NETWORK_FAILURE_MS: u64 = 5000;
+/// So is one that has not ended after this many. The first change in a large swarm is slow.
+const NETWORK_HANG_MS: u64 = 120_000;
+/// A failed renewal that is not repeated within this many is no longer needed, as after a clock was corrected.
+const RENEWAL_ERROR_MS: u64 = 120_000;
+/// The pause between two measurements of the host.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The node's health. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HealthState {
+    timing: Timing,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    disk_error: Option<String>,
+    network: NetworkState,
+    /// The executor's last measurement.
+    host: Option<NodeHealth>,
+    certificate_expires_ns: i64,
+    /// Why the last renewal failed, and when.
+    renewal_error: Option<(String, Instant)>,
+}
+
+#[derive(Debug, Default)]
+struct NetworkState {
+    /// When the change in progress started.
+    started: Option<Instant>,
+    has_succeeded: bool,
+    /// No network can be changed.
+    all: Failure,
+    /// Some part cannot. A network's definition may be the cause, on every node, so the node still takes tasks.
+    part: Failure,
+    /// The ingress network is missing although clients need it.
+    ingress: Failure,
+}
+
+/// A series of failed attempts.
+#[derive(Debug, Default)]
+struct Failure {
+    since: Option<Instant>,
+    /// The last error, once the series has lasted long enough.
+    error: Option<String>,
+}
+
+impl HealthState {
+    /// The health of a node about which nothing is known yet.
+    pub(crate) fn new(timing: Timing) -> Self {
+        Self { timing, state: Arc::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the expiry of the certificate in use. A new certificate ends a renewal error.
+    pub(crate) fn set_certificate_expiry(&self, expires_ns: i64) {
+        let mut state = self.lock();
+        if std::mem::replace(&mut state.certificate_expires_ns, expires_ns) != expires_ns {
+            state.renewal_error = None;
+        }
+    }
+
+    /// Records the outcome of a renewal.
+    pub(crate) fn set_renewal_error(&self, error: Option<String>, now: Instant) {
+        self.lock().renewal_error = error.map(|error| (error, now));
+    }
+
+    pub(super) fn set_disk_error(&self, error: Option<String>) {
+        self.lock().disk_error = error;
+    }
+
+    /// Runs `change`, which applies `network`, and records how it went.
+    pub(super) async fn observe_network_change(
+        &self,
+        clock: &dyn Clock,
+        network: &NodeNetwork,
+        change: impl Future<Output = Result<NetworkConfigResult, ExecutorError>>,
+    ) -> Result<NetworkConfigResult, ExecutorError> {
+        let started = clock.instant();
+        self.lock().network.started = Some(started);
+        let result = change.await;
+        let (now, limit) = (clock.instant(), self.timing.scaled_millis(NETWORK_FAILURE_MS));
+        let update = |failure: &mut Failure, error: Option<String>| {
+            failure.since = error.is_some().then(|| failure.since.unwrap_or(started));
+            failure.error = error.filter(|_| failure.since.is_some_and(|since| now >= since + limit));
+        };
+        let state = &mut self.lock().network;
+        state.started = None;
+        update(&mut state.all, result.as_ref().err().map(ToString::to_string));
+        if let Ok(applied) = &result {
+            state.has_succeeded = true;
+            update(&mut state.part, applied.trouble.clone());
+            update(&mut state.ingress, ingress_error(network, applied));
+        }
+        result
+    }
+
+    /// Why the node can change none of its networks.
+    fn network_error(&self, now: Instant) -> Option<String> {
+        let limit = self.timing.scaled_millis(NETWORK_HANG_MS);
+        let network = &self.lock().network;
+        match network.started.is_some_and(|started| now >= started + limit) {
+            true => Some(format!("a change has not ended after {} seconds", limit.as_secs())),
+            false => network.all.error.clone(),
+        }
+    }
+
+    /// Why the node can start no task; empty if it can. The disk comes first, as it also makes network changes fail.
+    pub(crate) fn unready_reason(&self, now: Instant) -> String {
+        let disk = self.lock().disk_error.clone();
+        let network = || Some(format!("{}{}", Node::NETWORK_ERROR_PREFIX, self.network_error(now)?));
+        bounded_text(&disk.or_else(network).unwrap_or_default())
+    }
+
+    /// Why a load balancer should send no clients to the node, even if it takes tasks.
+    pub(crate) fn serving_error(&self) -> Option<String> {
+        let network = &self.lock().network;
+        match &network.ingress.error {
+            Some(error) => Some(format!("the ingress network is not set up: {}", bounded_text(error))),
+            None => (!network.has_succeeded).then(|| "the node's networks are not set up yet".to_owned()),
+        }
+    }
+
+    /// The report for a heartbeat.
+    pub(super) fn report(&self, env: &AgentEnv) -> NodeHealth {
+        let network_error = self.network_error(env.clock.instant()).unwrap_or_default();
+        let (failed_features, stalled_loops) = (env.liveness().failed_features(), env.liveness().stalled_loops());
+        let state = self.lock();
+        let lifetime = self.timing.scaled_millis(RENEWAL_ERROR_MS);
+        let renewal_error = state.renewal_error.clone().filter(|(_, at)| env.clock.instant() < *at + lifetime);
+        let unmeasured = || NodeHealth { tunnels_incomplete: true, routes_incomplete: true, ..NodeHealth::default() };
+        let mut health = NodeHealth {
+            time_ns: env.clock.now_ns(),
+            network_error,
+            certificate_expires_ns: state.certificate_expires_ns,
+            certificate_error: renewal_error.map(|(error, _)| error).unwrap_or_default(),
+            stalled_loops,
+            ..state.host.clone().unwrap_or_else(unmeasured)
+        };
+        health.failed_features.extend(failed_features);
+        health.failed_features.extend(state.network.part.error.clone().map(|error| ("networks".to_owned(), error)));
+        bounded(health)
+    }
+
+    /// Measures the host until it is dropped. Returns at once if the executor measures nothing.
+    pub(super) async fn measure_host_periodically(self, executor: Arc<dyn Executor>, clock: Arc<dyn Clock>) {
+        while let Some(host) = executor.measure_health().await {
+            self.lock().host = Some(host);
+            clock.sleep(MEASURE_INTERVAL).await;
+        }
+        self.lock().host = Some(NodeHealth::default());
+    }
+}
+
+/// Why the ingress network is missing, if a published port or the proxy needs it.
+fn ingress_error(network: &NodeNetwork, applied: &NetworkConfigResult) -> Option<String> {
+    let ingress = network.tables.networks.iter().find(|network| network.ingress)?;
+    let error = applied.missing.get(&ingress.id)?;
+    let has_proxy = network.proxy.as_ref().is_some_and(|entries| !entries.is_empty());
+    (has_proxy || network.tables.services.iter().any(|service| !service.ports.is_empty())).then(|| error.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::env::ManualClock;
+    use crate::model::{AssignedNetwork, NetworkService, PortConfig};
+
+    struct Fixture {
+        health: HealthState,
+        clock: ManualClock,
+        network: NodeNetwork,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            Self { health: HealthState::default(), clock: ManualClock::starting_at(0), network: NodeNetwork::default() }
+        }
+
+        /// Runs a change that takes three seconds, and returns why the node is not ready.
+        fn change(&self, result: Result<NetworkConfigResult, &str>) -> String {
+            let change = async {
+                self.clock.advance(Duration::from_secs(3));
+                result.map_err(|error| ExecutorError::Temporary(error.to_owned()))
+            };
+            assert!(self.health.observe_network_change(&self.clock, &self.network, change).now_or_never().is_some());
+            self.health.unready_reason(self.clock.instant())
+        }
+
+        fn report(&self) -> NodeHealth {
+            self.health.report(&AgentEnv { clock: Arc::new(self.clock.clone()), ..AgentEnv::system() })
+        }
+    }
+
+    #[test]
+    fn a_node_is_unready_only_while_network_changes_keep_failing() {
+        let node = Fixture::new();
+        assert_eq!(node.change(Err("busy")), "");
+        assert!(node.health.serving_error().unwrap().contains("not set up yet"));
+        assert_eq!(node.change(Ok(NetworkConfigResult::default())), "");
+        assert_eq!(node.health.serving_error(), None);
+        assert_eq!(node.change(Err("busy")), "");
+        assert_eq!(node.change(Err("damaged")), "cannot change its networks: damaged");
+        assert_eq!(node.report().network_error, "damaged");
+        node.health.set_disk_error(Some("full".to_owned()));
+        assert_eq!(node.change(Err("damaged")), "full");
+        node.health.set_disk_error(None);
+        assert_eq!(node.change(Ok(NetworkConfigResult::default())), "");
+    }
+
+    #[test]
+    fn a_network_change_that_hangs_makes_the_node_unready() {
+        let Fixture { health, clock, network } = Fixture::new();
+        let mut change = Box::pin(health.observe_network_change(&clock, &network, std::future::pending()));
+        assert!((&mut change).now_or_never().is_none());
+        let after = |seconds| health.unready_reason(clock.instant() + Duration::from_secs(seconds));
+        assert_eq!(after(119), "");
+        assert!(after(120).ends_with("has not ended after 120 seconds"));
+    }
+
+    #[test]
+    fn one_failed_network_leaves_the_node_ready_and_a_needed_ingress_fails_its_health() {
+        let mut node = Fixture::new();
+        node.network.tables.networks.push(AssignedNetwork { id: "mesh".into(), ingress: true, ..Default::default() });
+        let fail = |node: &Fixture, id: &str| {
+            let (missing, trouble) = ([(id.into(), "taken".to_owned())].into(), Some("taken".to_owned()));
+            let result = NetworkConfigResult { missing, trouble, changes: 0 };
+            (0..2).for_each(|_| assert_eq!(node.change(Ok(result.clone())), ""));
+            node.health.serving_error()
+        };
+        assert_eq!(fail(&node, "mesh"), None);
+        assert_eq!(node.report().failed_features["networks"], "taken");
+        let service = NetworkService { ports: vec![PortConfig::default()], ..NetworkService::default() };
+        node.network.tables.services.insert(service);
+        assert_eq!(fail(&node, "mesh").unwrap(), "the ingress network is not set up: taken");
+        assert_eq!(fail(&node, "other"), None);
+    }
+
+    #[test]
+    fn a_renewal_error_lasts_until_there_is_a_new_certificate_or_no_more_attempts() {
+        let node = Fixture::new();
+        node.health.set_certificate_expiry(5);
+        node.health.set_renewal_error(Some("refused".to_owned()), node.clock.instant());
+        for (expires_ns, error) in [(5, "refused"), (9, "")] {
+            node.health.set_certificate_expiry(expires_ns);
+            let report = node.report();
+            assert_eq!((report.certificate_expires_ns, &*report.certificate_error), (expires_ns, error));
+        }
+        node.health.set_renewal_error(Some("refused".to_owned()), node.clock.instant());
+        node.clock.advance(Duration::from_millis(RENEWAL_ERROR_MS));
+        assert_eq!(node.report().certificate_error, "");
+    }
+}

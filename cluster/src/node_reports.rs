@@ -1,0 +1,141 @@
+//! What the nodes report about their health, in the leader's memory. None of it is written to the store.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use skep_common::duration::nanoseconds;
+
+use crate::api::NodeHealth;
+use crate::model::NodeId;
+
+/// The most bytes in one text of a report.
+const TEXT_MAX: usize = 512;
+/// The most disks, features or loops in a report.
+const ENTRIES_MAX: usize = 16;
+/// The most tunnels or routes in a report.
+const FAILURES_MAX: usize = 64;
+
+/// A node's last heartbeat.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct NodeReport {
+    /// `None` if the node runs a release that does not report its health.
+    pub health: Option<NodeHealth>,
+    /// How far the node's clock is ahead of the leader's; negative if it is behind, and 0 without `health`.
+    pub clock_offset_ns: i64,
+    /// The offset according to the last heartbeat alone.
+    pub last_clock_sample_ns: i64,
+}
+
+/// The reports of the nodes that are in session with this leader. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct NodeReports(Arc<Mutex<BTreeMap<NodeId, Arc<NodeReport>>>>);
+
+impl NodeReports {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<NodeReport>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// All reports. A node that is down, or has sent this leader no heartbeat yet, has none.
+    pub(crate) fn snapshot(&self) -> BTreeMap<NodeId, Arc<NodeReport>> {
+        self.lock().clone()
+    }
+
+    /// Stores a heartbeat's report, which arrived at `now_ns` on the leader's clock.
+    pub(crate) fn record(&self, node: &NodeId, health: Option<NodeHealth>, now_ns: i64) {
+        // Limited to a century, so that arithmetic on an offset cannot overflow.
+        let limit = nanoseconds(Duration::from_secs(100 * 365 * 86_400));
+        let sample = health.as_ref().map_or(0, |health| health.time_ns.saturating_sub(now_ns).clamp(-limit, limit));
+        let health = health.map(bounded);
+        let mut reports = self.lock();
+        // A delayed heartbeat looks like a clock that is behind, so the smaller of two offsets counts.
+        let previous = reports.get(node).filter(|report| report.health.is_some());
+        let previous = previous.map_or(sample, |report| report.last_clock_sample_ns);
+        let clock_offset_ns = std::cmp::min_by_key(previous, sample, |offset| offset.abs());
+        reports.insert(node.clone(), Arc::new(NodeReport { health, clock_offset_ns, last_clock_sample_ns: sample }));
+    }
+
+    /// Forgets the reports of all nodes for which `keep` is false.
+    pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
+        self.lock().retain(|id, _| keep(id));
+    }
+}
+
+/// One line without control characters, cut to [`TEXT_MAX`] bytes.
+pub(crate) fn bounded_text(text: &str) -> String {
+    const ELLIPSIS: &str = "...";
+    let (end, suffix) = match text.len() > TEXT_MAX {
+        true => (text.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()), ELLIPSIS),
+        false => (text.len(), ""),
+    };
+    text[..end].replace(char::is_control, " ") + suffix
+}
+
+/// Cuts a report to its limits. The node does so before it sends one, and the leader does not rely on that.
+pub(crate) fn bounded(mut health: NodeHealth) -> NodeHealth {
+    fn cut<T>(list: &mut Vec<T>, limit: usize) -> bool {
+        let is_longer = list.len() > limit;
+        list.truncate(limit);
+        list.shrink_to_fit();
+        is_longer
+    }
+    cut(&mut health.disks, ENTRIES_MAX);
+    health.tunnels_incomplete |= cut(&mut health.dead_tunnels, FAILURES_MAX);
+    health.routes_incomplete |= cut(&mut health.failing_routes, FAILURES_MAX);
+    let disks = health.disks.iter_mut().flat_map(|disk| [&mut disk.path, &mut disk.error]);
+    let routes = health.failing_routes.iter_mut().flat_map(|it| [&mut it.route, &mut it.service_id, &mut it.error]);
+    let errors = [&mut health.network_error, &mut health.certificate_error];
+    for text in disks.chain(routes).chain(errors).chain(&mut health.dead_tunnels) {
+        *text = bounded_text(text);
+    }
+    for map in [&mut health.failed_features, &mut health.stalled_loops] {
+        *map = map.iter().take(ENTRIES_MAX).map(|(name, text)| (bounded_text(name), bounded_text(text))).collect();
+    }
+    health
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::api::{FilesystemUsage, RouteFailure};
+
+    #[test]
+    fn every_list_and_text_of_a_report_is_bounded() {
+        let text = || "é\x1b\n".repeat(1000);
+        let map = || (0..200).map(|number| (format!("{number}{}", text()), text())).collect();
+        let health = NodeHealth {
+            disks: vec![FilesystemUsage { path: text(), error: text(), ..FilesystemUsage::default() }; 200],
+            time_ns: i64::MIN,
+            network_error: text(),
+            dead_tunnels: vec![text(); 200],
+            failing_routes: vec![
+                RouteFailure { route: text(), service_id: text(), duration_ns: 1, error: text() };
+                200
+            ],
+            certificate_error: text(),
+            failed_features: map(),
+            stalled_loops: map(),
+            ..NodeHealth::default()
+        };
+        let reports = NodeReports::default();
+        reports.record(&"n".into(), Some(health), 1);
+        let kept = reports.snapshot()["n"].health.clone().unwrap();
+        assert!(kept.encoded_len() < 192 << 10, "{}", kept.encoded_len());
+        assert!(kept.tunnels_incomplete && kept.routes_incomplete);
+        assert!(!format!("{kept:?}").contains('\\'), "a control character is left");
+    }
+
+    #[test]
+    fn one_delayed_heartbeat_is_no_clock_offset() {
+        let reports = NodeReports::default();
+        let offsets = [0, -900, 1, 500, 501, 0].map(|offset| {
+            reports.record(&"n".into(), Some(NodeHealth { time_ns: 1000 + offset, ..NodeHealth::default() }), 1000);
+            reports.snapshot()["n"].clock_offset_ns
+        });
+        assert_eq!(offsets, [0, 0, 1, 1, 500, 0]);
+        reports.record(&"n".into(), None, 1000);
+        assert_eq!(*reports.snapshot()["n"], NodeReport::default());
+    }
+}

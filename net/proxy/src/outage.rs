@@ -1,0 +1,59 @@
+//! Finds the upstreams whose backends all refuse connections.
+//!
+//! A request's failed connection only raises the suspicion. The proxy's own connections confirm it and end it, so an
+//! outage also ends without traffic, and a healthy upstream is never probed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::lock;
+use crate::pool::Dialer;
+use crate::upstream::Upstream;
+
+/// How many upstreams are probed at once, and how many backends of each.
+const CONCURRENT_PROBES: usize = 8;
+
+/// A route that cannot be served, because no task accepts a connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RouteFailure {
+    /// The route's host and path.
+    pub route: String,
+    /// The service that has the route.
+    pub service_id: String,
+    /// The time since the first failed connection.
+    pub duration: Duration,
+    /// Why the last connection failed.
+    pub error: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct Outage {
+    pub since: Instant,
+    /// `None` until a probe has confirmed the outage.
+    pub error: Option<String>,
+}
+
+/// Confirms or ends the outages of these upstreams.
+pub(crate) async fn probe_all(upstreams: Vec<Arc<Upstream>>, dialer: &Dialer) {
+    stream::iter(upstreams).for_each_concurrent(CONCURRENT_PROBES, |upstream| probe(upstream, dialer)).await;
+}
+
+async fn probe(upstream: Arc<Upstream>, dialer: &Dialer) {
+    let probes: Vec<_> = upstream.backends().into_iter().map(|backend| backend.probe(dialer)).collect();
+    let (mut results, mut error) = (stream::iter(probes).buffer_unordered(CONCURRENT_PROBES), None);
+    while let Some(result) = results.next().await {
+        error = result.err().map(|error| error.to_string());
+        if error.is_none() {
+            break;
+        }
+    }
+    // Without backends, it is the service that is down.
+    let mut outage = lock(&upstream.outage);
+    *outage = outage.take().filter(|_| error.is_some()).map(|outage| Outage { error, ..outage });
+}
