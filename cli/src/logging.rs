@@ -3,9 +3,13 @@
 mod queue;
 
 use std::fs::File;
+use std::io::{self, Write};
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use skep_engine::agent::liveness;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
@@ -15,7 +19,9 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 
 use self::queue::{FlushGuard, Queue};
 use crate::format::printable::Writer;
-use crate::traces::Traces;
+use crate::traces::{self, Traces};
+
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The level of `-l` and `-D`, or else `default`.
 pub(crate) fn resolve_log_level(asked: Option<&str>, debug: bool, default: &str) -> String {
@@ -29,43 +35,75 @@ pub(crate) fn resolve_log_level(asked: Option<&str>, debug: bool, default: &str)
 
 /// Starts logging to the standard error.
 pub(crate) fn init_stderr_logging(level: &str) -> Result<()> {
-    init_logging_with_writer(level, BoxMakeWriter::new(|| Writer(std::io::stderr())), None)
+    let filter = filter_from_environment()?.map_or_else(|| filter_for_level(level), Ok)?;
+    init_logging_with_writer(filter, BoxMakeWriter::new(|| Writer(std::io::stderr())), None);
+    Ok(())
 }
 
-/// Starts an agent's non-blocking log, to `file` or stderr. Dropping the result flushes it.
-pub(crate) fn init_non_blocking_logging(
-    level: &str,
-    file: Option<&Path>,
-    traces: Option<Traces>,
-) -> Result<FlushGuard> {
-    let queue = match file {
-        Some(path) => {
-            let log = File::options().create(true).append(true).open(path);
-            Queue::spawn_writer_thread(Writer(log.with_context(|| format!("cannot open the log {}", path.display()))?))
-        }
-        None => Queue::spawn_writer_thread(Writer(std::io::stderr())),
-    };
+/// Starts an agent's non-blocking log, to `file` or stderr, and its traces. Dropping the result flushes the log. A file, a
+/// filter or trace settings that cannot be used are reported as failed features.
+pub(crate) fn init_agent_logging(level: &str, file: Option<&Path>) -> Result<FlushGuard> {
+    let mut errors = Vec::new();
+    let filter = filter_from_environment().map_err(|error| errors.push(("log filter", format!("{error:#}"))));
+    let filter = filter.unwrap_or_default().map_or_else(|| filter_for_level(level), Ok)?;
+    // Without the causes, which may quote the endpoint's credentials.
+    let traces = traces::exporter_from_environment().map_err(|error| errors.push((traces::FEATURE, error.to_string())));
+    let log_file = Arc::new(OnceLock::new());
+    let queue = Queue::spawn_writer_thread(Writer(AgentLog(log_file.clone())));
     let queue = queue.context("cannot start the thread that writes the log")?;
-    init_logging_with_writer(level, BoxMakeWriter::new(queue.clone()), traces)?;
+    init_logging_with_writer(filter, BoxMakeWriter::new(queue.clone()), traces.unwrap_or_default());
+    if let Some(path) = file.map(Path::to_owned).filter(|path| !open_log_file(path, &log_file)) {
+        let retry = move || {
+            while !open_log_file(&path, &log_file) {
+                std::thread::sleep(OPEN_RETRY_DELAY);
+            }
+        };
+        // Without the thread, the failure stays reported.
+        std::thread::Builder::new().name("log file".to_owned()).spawn(retry).ok();
+    }
+    errors.into_iter().for_each(|(feature, error)| liveness().set_feature_error(feature, Some(error)));
     Ok(FlushGuard(queue))
 }
 
+fn open_log_file(path: &Path, slot: &OnceLock<File>) -> bool {
+    let opened = File::options().create(true).append(true).open(path).map(|file| slot.get_or_init(|| file));
+    let error = opened.err().map(|error| format!("cannot open {}: {error}; the log goes to STDERR", path.display()));
+    liveness().set_feature_error("log file", error);
+    slot.get().is_some()
+}
+
+/// Writes to the log file once it is open, and to the standard error until then.
+struct AgentLog(Arc<OnceLock<File>>);
+
+impl Write for AgentLog {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.get().map_or_else(|| io::stderr().write(bytes), |mut file| file.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// `SKEP_LOG` refines the level, as `RUST_LOG` does elsewhere; what is traced does not depend on it.
-fn init_logging_with_writer(level: &str, writer: BoxMakeWriter, traces: Option<Traces>) -> Result<()> {
-    let filter = match std::env::var("SKEP_LOG") {
-        Ok(directives) => EnvFilter::try_new(directives).context("SKEP_LOG is not a log filter")?,
-        Err(_) => EnvFilter::try_new(format!("{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"))
-            .with_context(|| format!("unable to parse logging level: {level}"))?,
-    };
+fn filter_from_environment() -> Result<Option<EnvFilter>> {
+    std::env::var("SKEP_LOG").ok().map(EnvFilter::try_new).transpose().context("SKEP_LOG is not a log filter")
+}
+
+fn filter_for_level(level: &str) -> Result<EnvFilter> {
+    EnvFilter::try_new(format!("{level},h2=warn,hyper=warn,tower=warn,rustls=warn,openraft=off"))
+        .with_context(|| format!("unable to parse logging level: {level}"))
+}
+
+fn init_logging_with_writer(filter: EnvFilter, writer: BoxMakeWriter, traces: Option<Traces>) {
     // A failed log write would be reported on stderr, which aborts the process if stderr is on the same full disk.
     let Some(traces) = traces else {
         let log = tracing_subscriber::fmt().log_internal_errors(false);
         log.with_env_filter(filter).with_ansi(false).with_writer(writer).init();
-        return Ok(());
+        return;
     };
     let log = tracing_subscriber::fmt::layer().log_internal_errors(false);
     let log = log.with_ansi(false).with_writer(writer).with_filter(filter);
     let traces = traces.with_filter(Targets::new().with_target("skep", Level::INFO));
     tracing_subscriber::registry().with(log).with(traces).init();
-    Ok(())
 }

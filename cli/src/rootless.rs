@@ -48,7 +48,9 @@ impl Requirement {
             | Command::Service(_)
             | Command::Route(_)
             | Command::Stack(_)
+            | Command::Status(_)
             | Command::Config(_)
+            | Command::System(system::Command::Dump(_))
             | Command::Secret(_) => Self::Root,
             _ => Self::Containers,
         }

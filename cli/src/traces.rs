@@ -8,7 +8,6 @@
 
 use std::env;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Error, Result, bail};
@@ -31,6 +30,8 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::context;
 
+/// The name under which the agent reports that traces are lost.
+pub(crate) const FEATURE: &str = "traces";
 /// The protocol for exporting traces.
 const PROTOCOL: &str = "http/protobuf";
 /// The span field with the task ID.
@@ -67,7 +68,7 @@ pub(crate) fn exporter_from_environment() -> Result<Option<Traces>> {
     let exporter =
         opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(build_http_client()?).build();
     let exporter = exporter.context("cannot set up trace export from the OTEL_* environment variables")?;
-    let mut processor = BatchSpanProcessor::builder(Exporter { exporter, is_away: AtomicBool::new(false) }).build();
+    let mut processor = BatchSpanProcessor::builder(Exporter { exporter }).build();
     processor.set_resource(&agent_resource_attributes());
     Ok(Some(Traces(processor)))
 }
@@ -98,22 +99,24 @@ fn agent_resource_attributes() -> Resource {
     }
 }
 
-/// Wraps the exporter to log an unreachable collector once, not for each batch.
+/// Wraps the exporter to report a collector that takes no traces.
 #[derive(Debug)]
 struct Exporter {
     exporter: opentelemetry_otlp::SpanExporter,
-    is_away: AtomicBool,
 }
 
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let outcome = self.exporter.export(batch).await;
-        let was_away = self.is_away.swap(outcome.is_err(), Ordering::Relaxed);
+        const LOST: &str = "traces are lost: cannot export to OTEL_EXPORTER_OTLP_ENDPOINT";
+        let liveness = skep_engine::agent::liveness();
         if let Err(error) = &outcome
-            && !was_away
+            && !liveness.failed_features().contains_key(FEATURE)
         {
-            tracing::warn!(%error, "traces are lost: cannot export to OTEL_EXPORTER_OTLP_ENDPOINT");
+            tracing::warn!(%error, "{LOST}");
         }
+        // The error may quote the URL with its credentials, and this text goes into alerts.
+        liveness.set_feature_error(FEATURE, outcome.is_err().then(|| format!("{LOST}; the agent's log has the cause")));
         outcome
     }
 

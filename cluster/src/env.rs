@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use skep_common::duration::nanoseconds;
 use tokio::sync::oneshot;
 
+use crate::liveness::{self, Liveness};
 use crate::metrics::AgentMetrics;
 
 /// The maximum delay before [`Clock::sleep_until`] notices a wall clock change or a resume from suspend.
@@ -124,7 +125,19 @@ impl AgentEnv {
         Self { clock, chance, threads, measures: AgentMetrics::default() }
     }
 
-    /// Runs slow `work` in the caller's span without blocking an async thread.
+    /// Registers the agent's loops in `liveness`.
+    #[must_use]
+    pub fn with_liveness(mut self, liveness: Liveness) -> Self {
+        self.measures.liveness = liveness;
+        self
+    }
+
+    /// The registry of the agent's loops and failed optional features.
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.measures.liveness
+    }
+
+    /// Runs slow `work` in the caller's span without blocking an async thread. It is a [`liveness::step`].
     ///
     /// # Errors
     /// If the work did not complete because the runtime is shutting down.
@@ -133,7 +146,8 @@ impl AgentEnv {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, oneshot::error::RecvError> {
         let span = tracing::Span::current();
-        spawn_with_result_channel(move || span.in_scope(work), |work| self.threads.begin(work)).await
+        let result = spawn_with_result_channel(move || span.in_scope(work), |work| self.threads.begin(work));
+        liveness::step("a computation on another thread", result).await
     }
 
     /// A simulated environment.

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 /// What every part may use: the generated types, the model, errors, time and chance as they are handed in, and with them where
 /// it is counted and traced what was done.
-const GROUND: [&str; 13] = [
+const GROUND: [&str; 14] = [
+    "liveness",
     "api",
     "catalog",
     "data_guard",
@@ -23,7 +24,8 @@ const GROUND: [&str; 13] = [
 ];
 
 /// What each part may use beyond the ground and itself.
-const RULES: [(&str, &[&str]); 19] = [
+const RULES: [(&str, &[&str]); 21] = [
+    ("alerts", &["executor", "problems", "store"]),
     ("api", &[]),
     ("model", &[]),
     ("catalog", &[]),
@@ -36,19 +38,26 @@ const RULES: [(&str, &[&str]); 19] = [
     ("volumes", &["orchestrator", "reconciler", "scheduler", "store"]),
     ("one_off", &["reconciler", "store"]),
     ("releases", &["logs", "orchestrator", "routes", "sim", "store"]),
+    (
+        "problems",
+        &["ca", "certificates", "logs", "node_reports", "one_off", "orchestrator", "raft", "releases", "routes", "sim", "store", "volumes"],
+    ),
     ("usage", &["store"]),
     ("routes", &["store"]),
     // Its tests use the simulator's clock.
     ("certificates", &["executor", "routes", "sim", "store"]),
-    ("dispatcher", &["certificates", "routes", "store", "usage", "transport"]),
+    ("dispatcher", &["certificates", "node_reports", "routes", "store", "usage", "transport"]),
     ("logs", &["store", "transport"]),
     ("images", &["executor", "raft", "store", "transport"]),
-    ("agent", &["executor", "store", "transport"]),
+    ("agent", &["executor", "node_reports", "store", "transport"]),
 ];
 
 /// The control API reaches what it asks or shows: the logs, what tasks use, the certificates, raft's membership, what the
 /// allocator would give to a service, and the form of a saved state.
-const CONTROL: [&str; 13] = [
+const CONTROL: [&str; 16] = [
+    "alerts",
+    "executor",
+    "problems",
     "certificates",
     "routes",
     "volumes",

@@ -41,6 +41,7 @@ pub struct AgentMetrics {
     drift: Counter,
     /// By service name; `None` if container metrics are disabled.
     containers: Option<Arc<Mutex<BTreeMap<String, ServiceUsage>>>>,
+    pub(crate) liveness: crate::liveness::Liveness,
 }
 
 #[doc(hidden)]
@@ -55,6 +56,7 @@ impl Default for AgentMetrics {
             networks: latency_histogram(),
             drift: Counter::default(),
             containers: None,
+            liveness: crate::liveness::Liveness::default(),
         }
     }
 }

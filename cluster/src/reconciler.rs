@@ -18,6 +18,7 @@ use tracing::Instrument;
 use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
 use crate::env::{AgentEnv, Clock};
 use crate::error::format_error_chain;
+use crate::liveness;
 use crate::store::{
     AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View,
     batch_into_transactions,
@@ -117,7 +118,9 @@ pub(crate) async fn run_reconciler(
     cancel: CancellationToken,
 ) {
     let span = tracing::info_span!("brain", brain.name = reconciler.name());
-    reconcile_loop(reconciler, store, surroundings, timing, cancel.clone()).instrument(span.clone()).await;
+    liveness::watch(reconciler.name(), reconcile_loop(reconciler, store, surroundings, timing, cancel.clone()))
+        .instrument(span.clone())
+        .await;
     if !cancel.is_cancelled() {
         tracing::error!(parent: &span, "the reconciler cannot continue");
         cancel.cancel();
@@ -139,10 +142,13 @@ async fn reconcile_loop(
     loop {
         let turn = match reconciler.turn() {
             // An unresolved proposal can keep the lock after leadership is lost.
-            Some(turn) => match cancel.run_until_cancelled(turn.clone().lock_owned()).await {
-                None => return,
-                guard => guard,
-            },
+            Some(turn) => {
+                match cancel.run_until_cancelled(liveness::step("the allocation lock", turn.clone().lock_owned())).await
+                {
+                    None => return,
+                    guard => guard,
+                }
+            }
             None => None,
         };
         watch.mark_unchanged();
@@ -195,7 +201,7 @@ async fn reconcile_loop(
         let wait = wake_at.map(|at| Duration::from_nanos(at.saturating_sub(now_ns).max(0).unsigned_abs()));
         tokio::select! {
             () = cancel.cancelled() => return,
-            changed = watch.changed() => if changed.is_err() { return },
+            changed = liveness::waiting("a change of the store", watch.changed()) => if changed.is_err() { return },
             () = clock.sleep_until(timer.unwrap_or(UNIX_EPOCH)), if timer.is_some() => continue,
             () = clock.sleep(wait.unwrap_or_default()), if wait.is_some() => continue,
         }
@@ -266,7 +272,7 @@ async fn submit_until_resolved(
     pause: Duration,
 ) -> Result<u64, ProposeError> {
     loop {
-        match store.submit(transaction.clone()).await {
+        match liveness::step("the outcome of a proposal", store.submit(transaction.clone())).await {
             Err(error @ ProposeError::NoQuorum) => {
                 tracing::warn!(
                     error = format_error_chain(&error),

@@ -1,10 +1,21 @@
-//! Connects to this node's swarm agent, through which all swarm requests go.
+//! Connects to this node's swarm agent, through which all swarm requests go. The submodules notice and describe its hangs.
 //!
 //! Failures are returned as an [`Error`] with the manager's message and a kind to match on.
 
+mod diagnose;
+mod dump;
+mod process;
+mod report;
+mod watchdog;
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
 use skep_cluster::client::{Client, ClientError};
+use skep_cluster::liveness::Liveness;
 use skep_cluster::node;
 
+pub(crate) use self::diagnose::diagnose_this_agent;
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -12,6 +23,17 @@ use crate::error::{Error, Result};
 /// Docker's message for a node that is not in a swarm.
 pub(crate) const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to \
                                  connect this node to swarm and try again.";
+
+/// The default time after which a loop of the agent is stalled.
+pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) const FIREWALL_FEATURE: &str = "firewall";
+
+/// The loops and optional features of the agent that runs in this process.
+pub fn liveness() -> &'static Liveness {
+    static LIVENESS: LazyLock<Liveness> = LazyLock::new(Liveness::default);
+    &LIVENESS
+}
 
 impl Engine {
     /// Whether this node is in a swarm, with its agent running or not.

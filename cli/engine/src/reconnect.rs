@@ -22,7 +22,7 @@ pub(crate) async fn retry_request<T, F: Future<Output = Result<T, Error>>>(
             Err(refused) if refused.is_retryable() => error = refused,
             answered => return answered,
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(skep_common::waiting::scaled(RETRY_DELAY)).await;
     }
     Err(error)
 }

@@ -104,7 +104,10 @@ fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
         started: Box::new(|| ()),
     };
     let runtime = tokio::runtime::Runtime::new().map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let result = runtime.block_on(Engine::new(roots).serve_swarm(options));
+    let engine = Engine::new(roots);
+    let started = engine.start_agent_watchdog(crate::agent::WATCHDOG_TIMEOUT, || ());
+    crate::agent::liveness().set_feature_error("watchdog", started.err().map(|error| error.to_string()));
+    let result = runtime.block_on(engine.serve_swarm(options));
     runtime.shutdown_background();
     result.map_err(|error| format!("the agent exits: {}", crate::error::chain_of(&error)))
 }

@@ -4,36 +4,39 @@
 //! depend on it: it may exit at any time, and the next agent adopts them.
 
 mod api_child;
+mod systemd;
 
-use std::ffi::OsStr;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use skep_common::{duration, waiting};
+use skep_engine::agent::{WATCHDOG_TIMEOUT, liveness};
 use skep_engine::maintenance::ImageGcPolicy;
 use skep_engine::swarm::serve::{AgentExit, AgentOptions};
 use skep_image::PullOptions;
 
+use self::systemd::Systemd;
 use crate::args::system::Agent;
 use crate::context::{self, Node};
 use crate::install::servers;
 
 /// How often freed heap memory is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
+/// With a shorter timeout, a healthy loop would count as stalled.
+const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
 /// `agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
 pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     node.engine().require_root()?;
     let min_age = Duration::from_nanos(args.image_gc_min_age.unsigned_abs());
     let image_gc = ImageGcPolicy::new(args.image_gc_high, args.image_gc_low, min_age)
-        .context("invalid --image-gc-low or --image-gc-high (SKEP_IMAGE_GC_LOW, SKEP_IMAGE_GC_HIGH)")?;
-    let image_gc = (!args.no_image_gc).then_some(image_gc);
+        .context("invalid --image-gc-low or --image-gc-high (SKEP_IMAGE_GC_LOW, SKEP_IMAGE_GC_HIGH)");
+    let image_gc = if args.no_image_gc { None } else { optional("image collection", image_gc) };
     let binary = context::current_binary()?;
     // Leave the caller's session, so that closing the terminal does not kill the agent.
     nix::unistd::setsid().ok();
@@ -43,14 +46,19 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     }
     skep_net::raise_open_file_limit();
     spawn_memory_trimmer(TRIM_INTERVAL);
-    spawn_server_restart(binary.clone())?;
+    // An agent started by a command has only inherited `NOTIFY_SOCKET`.
+    let notify_socket = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
+    let systemd = notify_socket
+        .as_deref()
+        .and_then(|path| optional("systemd", Systemd::open(path).map(Arc::new).context("cannot use NOTIFY_SOCKET")));
+    let watchdog_timeout = start_watchdog(node, args, systemd.clone());
+    optional("API server upgrade", spawn_server_restart(binary.clone()));
     if args.api {
-        api_child::spawn_api_supervisor(node, args)?;
+        optional(api_child::FEATURE, api_child::spawn_api_supervisor(node, args));
     } else if args.api_group.is_some() || args.api_mode.is_some() {
         bail!("--api-group and --api-mode require --api");
     }
-    // An agent started by a command has only inherited `NOTIFY_SOCKET`.
-    let systemd = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
+    let notified = systemd.clone();
     let serving = AgentOptions {
         registries: Box::new(|| PullOptions::for_environment(&context::registry_environment())),
         time_scale: time_scale_from_env(),
@@ -58,17 +66,20 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
         exit_when_idle: args.exit_when_idle,
         // The API would exit with the agent. And until systemd restarted the agent, `swarm join` would start one of its
         // own.
-        stays: args.api || systemd.is_some(),
+        stays: args.api || notify_socket.is_some(),
         metrics: args.metrics.clone(),
         started: Box::new(move || {
-            if let Some(Err(error)) = systemd.as_deref().map(notify_systemd_ready) {
-                tracing::warn!(%error, "cannot notify systemd that the agent is ready");
+            if let Some(systemd) = notified {
+                systemd.notify_ready(watchdog_timeout);
             }
         }),
     };
     let exit = context::run_on_agent_runtime(async {
         Ok(node.engine().serve_swarm_with_image_gc(serving, binary.clone(), image_gc).await?)
     })?;
+    if let Some(systemd) = systemd {
+        systemd.stop_watchdog();
+    }
     drop(log);
     let binary = skep_engine::release::installed_binary(&binary);
     match exit {
@@ -88,13 +99,28 @@ fn spawn_server_restart(binary: PathBuf) -> Result<()> {
     thread::Builder::new().name("upgrade".to_owned()).spawn(restart).map(drop).context("cannot start a thread")
 }
 
-/// As sd_notify(3).
-fn notify_systemd_ready(socket: &OsStr) -> std::io::Result<()> {
-    let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(socket)?,
-    };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
+/// Reports the failure of a feature without which the agent can run.
+fn optional<T>(feature: &'static str, result: Result<T>) -> Option<T> {
+    result.inspect_err(|error| liveness().set_feature_error(feature, Some(format!("{error:#}")))).ok()
+}
+
+/// Returns the timeout for systemd, or `None` if it must not restart the agent.
+fn start_watchdog(node: &Node, args: &Agent, systemd: Option<Arc<Systemd>>) -> Option<Duration> {
+    let default = systemd::unit_watchdog_timeout().unwrap_or_else(|| waiting::scaled(WATCHDOG_TIMEOUT));
+    let setting = args.watchdog_timeout.as_deref().and_then(|text| optional("watchdog", parse_watchdog_timeout(text)));
+    let timeout = setting.filter(|timeout| !timeout.is_zero()).unwrap_or(default).max(WATCHDOG_TIMEOUT_MIN);
+    let feed = move || systemd.iter().for_each(|systemd| systemd.feed_watchdog());
+    optional("watchdog", node.engine().start_agent_watchdog(timeout, feed).context("cannot start its thread"))?;
+    (setting != Some(Duration::ZERO)).then_some(timeout)
+}
+
+fn parse_watchdog_timeout(text: &str) -> Result<Duration> {
+    let timeout = duration::parse_nanoseconds(text).ok().and_then(|ns| ns.try_into().ok()).map(Duration::from_nanos);
+    timeout.filter(|timeout| timeout.is_zero() || *timeout >= WATCHDOG_TIMEOUT_MIN).with_context(|| {
+        format!(
+            "--watchdog-timeout (SKEP_WATCHDOG_TIMEOUT) must be 0 or at least 3s, not {text:?}; the default is used"
+        )
+    })
 }
 
 /// Starts a thread that returns freed heap memory to the kernel: once after argument parsing, then every `pause`.
@@ -114,6 +140,6 @@ pub(super) fn spawn_memory_trimmer(pause: Duration) {
 }
 
 /// By how much `SKEP_TIME_SCALE` stretches the swarm's time limits, for slow (emulated) machines.
-fn time_scale_from_env() -> Option<f64> {
+pub(super) fn time_scale_from_env() -> Option<f64> {
     std::env::var("SKEP_TIME_SCALE").ok().and_then(|text| text.parse().ok())
 }

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream;
-use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use super::{Client, TARGET_NODE};
+use super::{AgentChannel, Client, TARGET_NODE};
 use crate::api::upgrade_client::UpgradeClient;
 use crate::api::{BinaryChunk, BinaryStatus, GetBinaryRequest, RestartAgentRequest};
 use crate::error::Error;
@@ -73,7 +72,7 @@ impl Client {
         Ok(())
     }
 
-    fn upgrade_client(&self) -> UpgradeClient<Channel> {
+    fn upgrade_client(&self) -> UpgradeClient<AgentChannel> {
         UpgradeClient::new(self.channel.clone())
     }
 }

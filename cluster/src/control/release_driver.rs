@@ -71,7 +71,7 @@ impl ReleaseDriver {
         loop {
             views.mark_unchanged();
             let began = clock.instant();
-            let wake_at_ns = self.step().await;
+            let wake_at_ns = crate::liveness::step("a pass over the releases", self.step()).await;
             probes.extend(self.start_probes());
             clock
                 .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(began).min(10 * PASS_INTERVAL)))

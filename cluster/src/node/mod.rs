@@ -106,7 +106,10 @@ pub enum NodeError {
         source: std::io::Error,
     },
     /// One of the node's files is corrupt.
-    #[error("{path} is damaged: {reason}; leave the swarm with --force and join it again")]
+    #[error(
+        "{path} is damaged: {reason}; put back a good copy and restart the agent, or leave the swarm with --force and \
+         join it again. On the only manager, leaving erases the swarm, so copy its directory first"
+    )]
     Damaged {
         /// The file's path.
         path: PathBuf,
@@ -212,6 +215,11 @@ pub async fn run_until_signal(config: NodeConfig, stop: CancellationToken) -> Re
 /// # Errors
 /// As [`run`].
 pub async fn run_until(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
+    let liveness = config.surroundings.liveness().clone();
+    liveness.watch("command loop", run_node(config, stop)).await
+}
+
+async fn run_node(config: NodeConfig, stop: CancellationToken) -> Result<(), NodeError> {
     let layout = Layout::new(&config.root, &config.run_root);
     let _lock = layout.acquire_agent_lock()?;
     layout.remove_leftover_dirs()?;
@@ -276,7 +284,8 @@ impl Node {
             };
             let Some(command) = command else { break None };
             let span = command.span();
-            match self.execute_command(command, &standing).instrument(span).await {
+            let executing = self.execute_command(command, &standing).instrument(span);
+            match crate::liveness::waiting("an init, join, leave or unlock", executing).await {
                 Transition::Stay => {}
                 Transition::Resume => standing = self.resume_membership().await?,
                 Transition::Become(other) => standing = other,
@@ -325,9 +334,12 @@ impl Node {
                 Ok(SwarmStatus::Locked)
             }
             // Keep running: leaving the swarm needs an agent.
-            Err(error @ NodeError::Damaged { .. }) => {
+            Err(error @ (NodeError::Damaged { .. } | NodeError::Raft(crate::raft::RaftError::Newer { .. }))) => {
                 let reason = crate::error::format_error_chain(&error);
-                tracing::error!(error = reason, "this node's swarm state is damaged; it cannot take part in the swarm");
+                tracing::error!(
+                    error = reason,
+                    "this node's swarm state is unusable; it cannot take part in the swarm"
+                );
                 self.service.set_swarm_status(SwarmStatus::Damaged(reason.clone()));
                 Ok(SwarmStatus::Damaged(reason))
             }

@@ -32,6 +32,7 @@ impl TaskGroup {
 
     fn supervise(&self, name: &'static str, task: futures::future::BoxFuture<'static, ()>, may_end: bool) {
         let (stop, failure) = (self.stop.clone(), self.failure.clone());
+        let task = crate::liveness::watch(name, task);
         self.tasks.spawn(async move {
             // The `skep` binary aborts on a panic, but a program that embeds the agent may unwind.
             let reason = match AssertUnwindSafe(task).catch_unwind().await {

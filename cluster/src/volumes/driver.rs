@@ -108,7 +108,7 @@ impl Driver {
         for (node, action) in &job.steps {
             let step = build_step(&self.store.view(), operation, *action);
             result = match step {
-                Ok(step) => self.transport.run_step(node, step, progress).await,
+                Ok(step) => crate::liveness::waiting("a node", self.transport.run_step(node, step, progress)).await,
                 Err(error) => VolumeStepResult { error: error.to_string(), ..VolumeStepResult::default() },
             };
             if !result.error.is_empty() {

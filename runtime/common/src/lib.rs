@@ -41,6 +41,7 @@ pub mod suggest;
 pub mod template;
 #[cfg(target_os = "linux")]
 pub mod tls;
+pub mod waiting;
 
 #[allow(deprecated)]
 pub use architecture::architecture;

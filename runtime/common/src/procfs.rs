@@ -67,7 +67,8 @@ impl ProcessStat {
         matches!(self.state, 'Z' | 'X' | 'x')
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// Parses the `stat` file of a process or a thread.
+    pub fn parse(text: &str) -> Option<Self> {
         // The name may hold spaces and parentheses: what counts comes after the last one.
         let (_, rest) = text.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_ascii_whitespace().collect();

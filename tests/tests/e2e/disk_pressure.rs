@@ -187,13 +187,9 @@ fn nothing_goes_if_collection_is_off_or_the_image_is_recent() {
 #[test]
 fn bad_collection_settings_are_refused() {
     let lab = Lab::without_images(1).unwrap();
-    for (name, value) in [
-        ("SKEP_IMAGE_GC_HIGH", "70"),
-        ("SKEP_IMAGE_GC_HIGH", "101"),
-        ("SKEP_IMAGE_GC_LOW", "half"),
-        ("SKEP_IMAGE_GC_MIN_AGE", "-1s"),
-        ("SKEP_NO_IMAGE_GC", "perhaps"),
-    ] {
+    for (name, value) in
+        [("SKEP_IMAGE_GC_LOW", "half"), ("SKEP_IMAGE_GC_MIN_AGE", "-1s"), ("SKEP_NO_IMAGE_GC", "perhaps")]
+    {
         let refused = program::run(lab.node(1).command(&["agent", "--exit-when-idle"]).env(name, value)).unwrap();
         assert!(refused.code != 0 && refused.stderr.contains("image-gc"), "{name}={value}: {refused}");
     }

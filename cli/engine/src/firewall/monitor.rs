@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::flows::{Member, Tunnels};
 use super::{Firewall, is_in_host_network, record};
+use crate::agent::{FIREWALL_FEATURE, liveness};
 use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
@@ -100,9 +101,7 @@ impl FirewallMonitor {
             let handle = engine.clone();
             let pause = run_blocking(move || run_round(&handle, member.as_ref())).await;
             let error = pause.as_ref().err().map(|error| chain_of(error));
-            if error.is_some() && error != status.error {
-                tracing::warn!(error, "cannot update the firewall's rules for the swarm; retrying");
-            }
+            liveness().set_feature_error(FIREWALL_FEATURE, error.clone());
             let pause = pause.unwrap_or(RECHECK_INTERVAL);
             (status.is_settled, status.error, due) = (!pause.is_zero(), error, Instant::now() + pause);
             status.publish(&engine);

@@ -31,6 +31,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::agent::liveness;
 use crate::error::{Error, Result};
 use crate::executor::PullMetrics;
 use crate::host::hostname;
@@ -41,7 +42,7 @@ use crate::{ErrorKind, VERSION};
 const CONNECTIONS_MAX: usize = 16;
 /// The timeout for a whole connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay after `accept` fails for lack of resources.
+/// The delay after `bind` or `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -70,7 +71,7 @@ impl MetricsAddress {
     ///
     /// # Errors
     /// The address is in use or is not on this host.
-    pub(super) async fn bind_listener(&self) -> Result<Listener> {
+    async fn bind_listener(&self) -> Result<Listener> {
         let listening = match self {
             Self::Unix(path) => bind_unix_listener(path).map(Listener::Unix),
             Self::Tcp(address) => TcpListener::bind(address).await.map(Listener::Tcp),
@@ -93,7 +94,7 @@ fn bind_unix_listener(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// A socket that listens.
-pub(super) enum Listener {
+enum Listener {
     Unix(UnixListener),
     Tcp(TcpListener),
 }
@@ -120,8 +121,19 @@ pub(super) struct Metrics {
     pub proxy: Option<Arc<Supervisor>>,
 }
 
-/// Serves connections forever.
-pub(super) async fn serve_metrics_connections(listener: Listener, metrics: Metrics) {
+/// Serves forever, from the time when the address can be bound.
+pub(super) async fn serve_metrics(address: MetricsAddress, metrics: Metrics) {
+    loop {
+        let listener = address.bind_listener().await;
+        liveness().set_feature_error("metrics", listener.as_ref().err().map(ToString::to_string));
+        match listener {
+            Ok(listener) => return serve_metrics_connections(listener, metrics).await,
+            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+        }
+    }
+}
+
+async fn serve_metrics_connections(listener: Listener, metrics: Metrics) {
     let (metrics, mut clients) = (Arc::new(metrics), JoinSet::new());
     loop {
         // Cancel safe: both arms only wait.
@@ -166,7 +178,7 @@ impl Metrics {
                 Ok(text) => (StatusCode::OK, OPENMETRICS, text),
                 Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
             },
-            "/health" => match self.vitals.unready_reason() {
+            "/health" => match self.unhealthy_reason() {
                 None => (StatusCode::OK, TEXT, "ready\n".to_owned()),
                 Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             },
@@ -176,6 +188,11 @@ impl Metrics {
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
         response
+    }
+
+    fn unhealthy_reason(&self) -> Option<String> {
+        let hang = liveness().stalls().first().map(|stall| format!("the agent hangs: {stall}"));
+        hang.or_else(|| self.vitals.unready_reason())
     }
 
     fn encode_metrics(&self, proxy: Option<ProxyMetrics>) -> Result<String, fmt::Error> {

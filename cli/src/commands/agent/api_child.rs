@@ -13,30 +13,33 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use skep_engine::agent::liveness;
 
 use crate::args::system::Agent;
 use crate::commands::api;
 use crate::context::{self, Node};
 
+pub(super) const FEATURE: &str = "api";
+/// A server that cannot listen exits within this time.
+const STARTUP_TIME: Duration = Duration::from_secs(3);
 /// Initial and maximum restart backoff: another process may be using the socket.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps the API running for as long as this process runs.
-///
-/// # Errors
-/// The socket's group does not exist.
 pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
-    api::resolve_socket_gid(args.api_group.as_deref())?;
+    let group = args.api_group.clone();
     let (program, words, log) = (context::current_binary()?, api_args(node, args), args.log_file.clone());
     let keep = move || {
         let mut pause = RESTART_DELAY;
         loop {
             let begun = Instant::now();
-            match run_api_process(&program, &words, log.as_deref()) {
-                Ok(status) => tracing::warn!(%status, "the API server exited; restarting it"),
-                Err(error) => tracing::warn!(%error, "cannot start the API server"),
-            }
+            let run = |_| Ok(run_api_process(&program, &words, log.as_deref())?);
+            let error = match api::resolve_socket_gid(group.as_deref()).and_then(run) {
+                Ok(status) => format!("the API server exited ({status}); see the agent's log"),
+                Err(error) => format!("cannot start the API server: {error:#}"),
+            };
+            liveness().set_feature_error(FEATURE, Some(error));
             if begun.elapsed() > RESTART_DELAY_MAX {
                 pause = RESTART_DELAY;
             }
@@ -52,10 +55,19 @@ pub(super) fn spawn_api_supervisor(node: &Node, args: &Agent) -> Result<()> {
 fn run_api_process(program: &Path, words: &[OsString], log: Option<&Path>) -> io::Result<ExitStatus> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::null());
-    if let Some(log) = log {
-        command.stderr(File::options().create(true).append(true).open(log)?);
+    // The agent reports a log that cannot be opened, and uses its standard error too.
+    if let Some(Ok(log)) = log.map(|log| File::options().create(true).append(true).open(log)) {
+        command.stderr(log);
     }
-    command.status()
+    let (mut child, started) = (command.spawn()?, Instant::now());
+    while started.elapsed() < STARTUP_TIME {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        thread::sleep(STARTUP_TIME / 30);
+    }
+    liveness().set_feature_error(FEATURE, None);
+    child.wait()
 }
 
 /// The arguments that run this binary as the API server of the same node.

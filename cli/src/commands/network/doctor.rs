@@ -29,7 +29,12 @@ fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
             Ok(())
         })?;
     }
+    examined.findings.splice(0..0, diagnose_agent(node)?);
     Ok(examined)
+}
+
+fn diagnose_agent(node: &Node) -> Result<Vec<Finding>> {
+    context::block_on_current_thread(async { Ok(node.engine().diagnose_agent().await) })
 }
 
 /// `system check`: exits with 1 if a problem was found.
@@ -37,6 +42,7 @@ pub(crate) fn check_host(node: &Node, args: &Check) -> Result<i32> {
     let mut examined = node.engine().examine_machine()?;
     examined.findings.extend(selinux::configuration_problem().map(|(problem, remedy)| Finding::new(problem, remedy)));
     examined.findings.extend(data_root::diagnose()?);
+    examined.findings.splice(0..0, diagnose_agent(node)?);
     print_findings(&[examined], args.format.as_deref())
 }
 

@@ -15,12 +15,20 @@ use std::time::{Duration, Instant};
 use nix::sys::stat::{major, minor};
 
 use super::FileError;
+use crate::procfs::ProcessStat;
+use crate::waiting;
 
 /// Poll interval when waiting for a lock with a timeout: flock(2) has none.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 /// How many times the lock list is read to find a holder: an entry is skipped if an earlier lock is released during the
 /// read.
 const HOLDER_READ_ATTEMPTS: usize = 5;
+/// How often a command that waits looks at the holder.
+const HOLDER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// After this many checks, it gives up on a suspended holder.
+const SUSPENDED_CHECKS_MAX: u32 = 6;
+/// The same for a holder that runs, and may be unpacking an image or copying a volume.
+const HOLDER_CHECKS_MAX: u32 = 720;
 
 /// A held lock, given back when dropped (and by the kernel when the process dies).
 #[derive(Debug)]
@@ -32,11 +40,17 @@ impl FileLock {
     /// Takes the lock, creating the file (mode 0600) if needed and waiting for the current holder.
     ///
     /// # Errors
-    /// The file cannot be opened (for example, its directory is missing) or locked.
+    /// The file cannot be opened (for example, its directory is missing) or locked. A process that
+    /// [has a user](waiting::set_printer) also gives up on a holder that is suspended or keeps the lock for an hour.
     pub fn exclusive(path: &Path) -> Result<Self, FileError> {
+        Self::lock_exclusive(path, waiting::has_user())
+    }
+
+    fn lock_exclusive(path: &Path, has_user: bool) -> Result<Self, FileError> {
         loop {
             let lock = Self { file: open_lock_file(path, true)? };
-            lock.file.lock().map_err(FileError::context("lock", path))?;
+            let locked = if has_user { wait_for_holder(path, || lock.file.try_lock()) } else { lock.file.lock() };
+            locked.map_err(FileError::context("lock", path))?;
             if lock.is_current_file_at(path) {
                 return Ok(lock);
             }
@@ -59,7 +73,7 @@ impl FileLock {
         // Waiters in flock(2) are woken immediately and in order, so wait on a thread, which may be left blocked there.
         let (taken, outcome) = mpsc::channel();
         let wanted = path.to_owned();
-        let wait = move || drop(taken.send(Self::exclusive(&wanted)));
+        let wait = move || drop(taken.send(Self::lock_exclusive(&wanted, false)));
         let waiting = std::thread::Builder::new().spawn(wait).map_err(FileError::context("lock", path))?;
         let lock = loop {
             match outcome.recv_timeout(patience) {
@@ -88,7 +102,11 @@ impl FileLock {
         loop {
             // Only for reading where it is there: the file system may be read-only or frozen.
             let lock = Self { file: File::open(path).or_else(|_| open_lock_file(path, true))? };
-            lock.file.lock_shared().map_err(FileError::context("lock", path))?;
+            let locked = match waiting::has_user() {
+                true => wait_for_holder(path, || lock.file.try_lock_shared()),
+                false => lock.file.lock_shared(),
+            };
+            locked.map_err(FileError::context("lock", path))?;
             if lock.is_current_file_at(path) {
                 return Ok(lock);
             }
@@ -171,6 +189,37 @@ impl AsFd for FileLock {
     /// A copy of this descriptor, in whatever process, holds the lock, too.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
+    }
+}
+
+/// Repeats `attempt`, and names the holder to the user. It polls, because some callers must stay single-threaded.
+fn wait_for_holder(path: &Path, attempt: impl Fn() -> Result<(), TryLockError>) -> io::Result<()> {
+    let start = Instant::now();
+    let (mut checked, mut holder, mut checks, mut suspended_checks) = (start, None, 0, 0);
+    loop {
+        match attempt() {
+            Err(TryLockError::WouldBlock) => std::thread::sleep(ATTEMPT_INTERVAL.min(start.elapsed() / 8)),
+            result => return Ok(result?),
+        }
+        if checked.elapsed() < waiting::scaled(HOLDER_CHECK_INTERVAL) {
+            continue;
+        }
+        if std::mem::replace(&mut holder, FileLock::holder(path)) != holder {
+            (checks, suspended_checks) = (0, 0);
+        }
+        let name = holder.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
+        if checks == 0 {
+            waiting::announce(&format!("{name}, which holds {}", path.display()));
+        }
+        let state = holder.and_then(|pid| ProcessStat::of(pid.cast_signed())).map(|stat| stat.state);
+        suspended_checks = if state == Some('T') { suspended_checks + 1 } else { 0 };
+        (checked, checks) = (Instant::now(), checks + 1);
+        let reason = match (suspended_checks, checks) {
+            (SUSPENDED_CHECKS_MAX.., _) => "is suspended: continue it with `kill -CONT`, or end it",
+            (_, HOLDER_CHECKS_MAX..) => "does not release it: try again later, or end that process",
+            _ => continue,
+        };
+        return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{name} holds the lock and {reason}")));
     }
 }
 

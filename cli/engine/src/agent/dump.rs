@@ -1,0 +1,112 @@
+//! The bundle of `skep system dump`, of SIGUSR1 and of a hang.
+//!
+//! **It has only numbers, and names from skep's source and from the kernel.** Logs, error messages, arguments and the
+//! environment stay out, because no filter recognises every secret in them.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use skep_cluster::api::InfoRequest;
+use skep_cluster::client::Client;
+use skep_cluster::node;
+use skep_common::files::{self, Durability};
+use skep_common::waiting;
+
+use super::process::{list_lock_holders, list_threads, read_proc};
+use super::report::{RESPONSE_TIMEOUT, Report, run_file};
+use crate::engine::Engine;
+use crate::error::{Result, chain_of};
+
+/// The bundle that SIGUSR1 writes.
+pub(super) const SIGNAL_FILE: &str = "dump.json";
+/// The bundle that the watchdog writes before it lets the agent be restarted.
+pub(super) const HANG_FILE: &str = "hang.json";
+
+impl Engine {
+    /// Describes the agent for a bug report, without secrets. The agent may hang or be stopped. The fields may change.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Forbidden`] for non-root callers.
+    pub async fn dump_agent(&self) -> Result<Value> {
+        self.require_root()?;
+        let socket = node::socket_path(&self.roots().run_root);
+        let peer = tokio::net::UnixStream::connect(&socket).await.ok();
+        let pid = peer.and_then(|peer| peer.peer_cred().ok()?.pid()).or_else(|| self.agent_pid());
+        let info = async { Client::connect(&socket).await.ok()?.info(InfoRequest::default()).await.ok() };
+        let (report, info) =
+            tokio::join!(Report::fetch(self), tokio::time::timeout(waiting::scaled(RESPONSE_TIMEOUT), info));
+        let info = info.ok().flatten();
+        let mut bundle = build(pid, report.as_ref().ok().and_then(Option::as_ref));
+        bundle["summary"] = json!(match (&report, &info) {
+            _ if pid.is_none() => "no agent runs",
+            (Ok(Some(report)), _) if report.loops.iter().any(|it| it.is_stalled) => "a loop of the agent is stalled",
+            (Err(_), _) | (_, None) => "the agent does not answer",
+            (Ok(None), _) => "the agent does not report its loops; it may be of an earlier release",
+            (Ok(Some(_)), _) => "no loop of the agent is stalled",
+        });
+        bundle["swarm"] = json!(info.map(|info| json!({
+            "state": info.state().as_str_name(),
+            "has_error": !info.error.is_empty(),
+            "is_manager": info.control_available,
+            "is_leader": info.is_leader,
+            "nodes": info.node_count,
+            "managers": info.manager_count,
+        })));
+        bundle["last_hang"] = json!(load_last_hang(self));
+        Ok(bundle)
+    }
+}
+
+fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
+    let lines = |path: &str, names: &[&str]| -> Vec<String> {
+        let text = read_proc(path);
+        let lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+        lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    };
+    json!({
+        "version": crate::VERSION,
+        "host": {
+            "kernel": read_proc("sys/kernel/osrelease"),
+            "architecture": std::env::consts::ARCH,
+            "boot_time": skep_common::procfs::boot_seconds(),
+            "uptime_seconds": uptime_seconds(),
+            "load": read_proc("loadavg"),
+            "memory": lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
+        },
+        "agent": report.map(|report| json!({
+            "version": report.version,
+            "failed_features": Vec::from_iter(report.failed_features.keys()),
+            "loops": report.loops,
+        })),
+        "process": pid.map(|pid| json!({
+            "pid": pid,
+            "status": lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
+            "open_files": fs::read_dir(format!("/proc/{pid}/fd")).ok().map(Iterator::count),
+            "waits_for_locks_of": list_lock_holders(pid),
+            "threads": list_threads(pid),
+        })),
+    })
+}
+
+/// Writes this agent's bundle to its run directory, and logs the outcome. Blocks.
+pub(super) fn save(engine: &Engine, name: &str) {
+    let (path, pid) = (run_file(engine, name), std::process::id().cast_signed());
+    let text = format!("{:#}\n", build(Some(pid), Some(&Report::of_this_process())));
+    match files::replace(&path, text.as_bytes(), 0o600, Durability::Volatile) {
+        Ok(()) => tracing::warn!(path = %path.display(), "wrote a dump of the agent"),
+        Err(error) => tracing::error!(error = chain_of(&error), "cannot write a dump; run `skep system dump`"),
+    }
+}
+
+/// How many seconds ago the watchdog last gave up an agent.
+pub(super) fn seconds_since_last_hang(engine: &Engine) -> Option<u64> {
+    uptime_seconds()?.checked_sub(load_last_hang(engine)?.pointer("/host/uptime_seconds")?.as_u64()?)
+}
+
+fn load_last_hang(engine: &Engine) -> Option<Value> {
+    serde_json::from_slice(&fs::read(run_file(engine, HANG_FILE)).ok()?).ok()
+}
+
+fn uptime_seconds() -> Option<u64> {
+    read_proc("uptime").split('.').next()?.parse().ok()
+}

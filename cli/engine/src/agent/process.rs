@@ -1,0 +1,62 @@
+//! What the kernel shows of the agent's process. None of it needs the agent's help, and none of it reads its memory.
+
+use std::fs;
+
+use serde::Serialize;
+use skep_common::procfs::ProcessStat;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Thread {
+    pub id: i32,
+    name: String,
+    pub state: char,
+    processor_ticks: u64,
+    kernel_function: String,
+}
+
+pub(super) fn read_proc(path: &str) -> String {
+    fs::read_to_string(format!("/proc/{path}")).unwrap_or_default().trim().to_owned()
+}
+
+pub(super) fn list_threads(pid: i32) -> Vec<Thread> {
+    let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let threads = entries.filter_map(|entry| {
+        let id = entry.file_name().to_str()?.parse().ok()?;
+        let read = |name: &str| read_proc(&format!("{pid}/task/{id}/{name}"));
+        let stat = ProcessStat::parse(&read("stat"))?;
+        let processor_ticks = stat.user_ticks + stat.system_ticks;
+        Some(Thread { id, name: read("comm"), state: stat.state, processor_ticks, kernel_function: read("wchan") })
+    });
+    threads.collect()
+}
+
+/// The processes that hold a file lock for which `pid` waits.
+pub(super) fn list_lock_holders(pid: i32) -> Vec<i32> {
+    parse_lock_holders(&read_proc("locks"), pid)
+}
+
+/// In proc_locks(5), the waiters follow the holder and have an arrow.
+fn parse_lock_holders(locks: &str, pid: i32) -> Vec<i32> {
+    let (mut holder, mut holders) = (None::<i32>, Vec::new());
+    for line in locks.lines() {
+        match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+            [_, "->", _, _, _, waiter, ..] => holders.extend(holder.filter(|_| waiter.parse() == Ok(pid))),
+            [_, _, _, _, process, ..] => holder = process.parse().ok(),
+            _ => {}
+        }
+    }
+    holders.dedup();
+    holders
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiter_is_matched_with_the_holder_of_its_lock() {
+        let locks = "1: FLOCK  ADVISORY  WRITE 12 00:1a:7 0 EOF\n2: FLOCK  ADVISORY  WRITE 34 fe:00:7 0 EOF\n\
+                     2: -> FLOCK  ADVISORY  WRITE 56 fe:00:7 0 EOF\n2:  -> FLOCK  ADVISORY  READ 12 fe:00:7 0 EOF\n";
+        assert_eq!([12, 56, 34].map(|pid| parse_lock_holders(locks, pid)), [vec![34], vec![34], vec![]]);
+    }
+}

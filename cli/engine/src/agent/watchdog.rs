@@ -1,0 +1,172 @@
+//! The agent's watchdog thread. It has its own async runtime, so it runs while the agent's loops hang. It decides whether
+//! the service manager's watchdog is fed, serves the agent's report, and handles SIGUSR1.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use super::{dump, liveness, process, report};
+use crate::engine::Engine;
+
+/// How often the loops are checked within the timeout.
+const CHECKS_PER_TIMEOUT: u32 = 12;
+/// A thread that is in an uninterruptible sleep at this many checks in a row waits for a disk or the kernel.
+const BLOCKED_CHECKS: u32 = 3;
+/// If a restart did not help, the cause may be outside the agent, and the next restart waits for this long.
+const RESTART_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+impl Engine {
+    /// Starts the watchdog thread of this process's agent; call it once. A loop is stalled after `timeout`. The thread calls
+    /// `feed` several times within each `timeout`, unless a restart is needed.
+    ///
+    /// # Errors
+    /// The thread or the signal handler cannot be set up.
+    pub fn start_agent_watchdog(&self, timeout: Duration, feed: impl Fn() + Send + 'static) -> io::Result<()> {
+        let runtime = tokio::runtime::Builder::new_current_thread().thread_name("dump").enable_all().build()?;
+        let mut signals = {
+            let _context = runtime.enter();
+            signal(SignalKind::user_defined1())?
+        };
+        let (engine, since_hang) = (self.clone(), dump::seconds_since_last_hang(self).map(Duration::from_secs));
+        let run = move || {
+            let dump_on_signal = async {
+                while signals.recv().await.is_some() {
+                    let engine = engine.clone();
+                    crate::spawn_blocking(move || dump::save(&engine, dump::SIGNAL_FILE)).await.ok();
+                }
+            };
+            let checks = check_loops(&engine, timeout, RestartPolicy::new(since_hang), feed);
+            runtime.block_on(async { tokio::join!(checks, report::serve(&engine), dump_on_signal) });
+        };
+        std::thread::Builder::new().name("watchdog".to_owned()).spawn(run).map(drop)
+    }
+}
+
+async fn check_loops(engine: &Engine, timeout: Duration, mut policy: RestartPolicy, feed: impl Fn()) {
+    let (interval, pid) = (timeout / CHECKS_PER_TIMEOUT, std::process::id().cast_signed());
+    let mut previous = Verdict::Healthy;
+    loop {
+        sleep(interval).await;
+        // Not the measured time, which would include a suspension.
+        liveness().advance(interval, timeout);
+        let stalls = liveness().stalls();
+        let verdict = policy.decide(interval, (!stalls.is_empty()).then(|| Stall::observe(pid)));
+        if verdict != Verdict::Restart {
+            feed();
+        }
+        if verdict == std::mem::replace(&mut previous, verdict) {
+            continue;
+        }
+        let stalls = stalls.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        match verdict {
+            Verdict::Healthy => tracing::info!("the agent's loops run again"),
+            Verdict::Wait(reason) => tracing::error!(stalls, "the agent hangs, but is not restarted: {reason}"),
+            Verdict::Restart => {
+                tracing::error!(stalls, "the agent hangs, and needs a restart");
+                let engine = engine.clone();
+                // Not awaited: this thread must never wait for a disk.
+                drop(crate::spawn_blocking(move || dump::save(&engine, dump::HANG_FILE)));
+            }
+        }
+    }
+}
+
+/// What the kernel shows while a loop is stalled.
+#[derive(Debug, Clone, Default)]
+struct Stall {
+    uninterruptible_threads: Vec<i32>,
+    waits_for_other_process: bool,
+    has_storage_error: bool,
+}
+
+impl Stall {
+    fn observe(pid: i32) -> Self {
+        let threads = process::list_threads(pid).into_iter();
+        Self {
+            uninterruptible_threads: threads.filter(|thread| thread.state == 'D').map(|thread| thread.id).collect(),
+            waits_for_other_process: process::list_lock_holders(pid).iter().any(|holder| *holder != pid),
+            has_storage_error: liveness().has_storage_error(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Healthy,
+    /// A loop is stalled, but a restart would not help.
+    Wait(&'static str),
+    Restart,
+}
+
+#[derive(Debug, Default)]
+struct RestartPolicy {
+    /// The time until a restart is allowed again.
+    hold: Duration,
+    stalled_checks: u32,
+    /// For each thread, the checks in a row at which it was uninterruptible.
+    blocked_checks: BTreeMap<i32, u32>,
+}
+
+impl RestartPolicy {
+    fn new(since_last_hang: Option<Duration>) -> Self {
+        Self { hold: RESTART_INTERVAL.saturating_sub(since_last_hang.unwrap_or(RESTART_INTERVAL)), ..Self::default() }
+    }
+
+    fn decide(&mut self, elapsed: Duration, stall: Option<Stall>) -> Verdict {
+        self.hold = self.hold.saturating_sub(elapsed);
+        let before = std::mem::take(&mut self.blocked_checks);
+        let Some(stall) = stall else {
+            self.stalled_checks = 0;
+            return Verdict::Healthy;
+        };
+        self.stalled_checks = BLOCKED_CHECKS.min(self.stalled_checks + 1);
+        let count = |id| (id, before.get(&id).map_or(1, |checks| checks.saturating_add(1)));
+        self.blocked_checks = stall.uninterruptible_threads.into_iter().map(count).collect();
+        if stall.has_storage_error || self.blocked_checks.values().any(|checks| *checks >= self.stalled_checks) {
+            Verdict::Wait("it waits for a disk or for the kernel")
+        } else if stall.waits_for_other_process {
+            Verdict::Wait("it waits for a lock that another process holds")
+        } else if !self.hold.is_zero() {
+            Verdict::Wait("the previous agent hung less than 30 minutes ago")
+        } else {
+            Verdict::Restart
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn blocked(thread: i32) -> Stall {
+        Stall { uninterruptible_threads: vec![thread], ..Stall::default() }
+    }
+
+    #[test]
+    fn a_hung_disk_and_a_foreign_lock_cause_no_restart() {
+        let full_disk = Stall { has_storage_error: true, ..Stall::default() };
+        for stall in [blocked(7), full_disk, Stall { waits_for_other_process: true, ..Stall::default() }] {
+            let mut policy = RestartPolicy::new(None);
+            assert!((0..100).all(|_| matches!(policy.decide(MINUTE, Some(stall.clone())), Verdict::Wait(_))));
+            assert_eq!(policy.decide(MINUTE, None), Verdict::Healthy);
+        }
+    }
+
+    #[test]
+    fn ordinary_disk_access_does_not_hide_a_hang() {
+        let mut policy = RestartPolicy::new(None);
+        policy.decide(MINUTE, Some(blocked(0)));
+        assert!((1..100).all(|thread| policy.decide(MINUTE, Some(blocked(thread))) == Verdict::Restart));
+    }
+
+    #[test]
+    fn a_restart_that_did_not_help_is_repeated_only_after_half_an_hour() {
+        let mut policy = RestartPolicy::new(Some(MINUTE));
+        assert_eq!((2..100).find(|_| policy.decide(MINUTE, Some(Stall::default())) == Verdict::Restart), Some(30));
+    }
+}

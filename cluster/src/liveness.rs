@@ -1,0 +1,252 @@
+//! The registry of an agent's loops, of what each waits for, and of its optional features that do not work.
+//!
+//! A loop is *stalled* if it blocks its thread, or stays in one [`step`], for longer than the limit. A loop that is idle or
+//! [`waiting`] never is. Loops and waits have only static names, so a report cannot contain a user's data.
+//!
+//! Time passes only in [`Liveness::advance`]. It therefore stands still while the process or its machine is suspended.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::FutureExt;
+use serde::{Deserialize, Serialize};
+
+const BLOCKED: &str = "a call that blocks its thread";
+const IDLE: &str = "its next event or timer";
+
+tokio::task_local! {
+    static CURRENT: (Liveness, Arc<Loop>);
+}
+
+/// One agent's registry. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct Liveness(Arc<Registry>);
+
+#[derive(Debug, Default)]
+struct Registry {
+    now_ms: AtomicU64,
+    limit_ms: AtomicU64,
+    next_id: AtomicU64,
+    has_storage_error: AtomicBool,
+    loops: Mutex<BTreeMap<u64, Arc<Loop>>>,
+    failed_features: Mutex<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Default)]
+struct Loop {
+    name: &'static str,
+    polled_ms: AtomicU64,
+    is_being_polled: AtomicBool,
+    waits: Mutex<BTreeMap<u64, Wait>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Wait {
+    subject: &'static str,
+    since_ms: u64,
+    must_end: bool,
+}
+
+/// One thing that a loop waits for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LoopReport {
+    /// The loop.
+    pub name: String,
+    /// What it waits for.
+    pub waits_for: String,
+    /// For how long it has waited.
+    pub seconds: u64,
+    /// Whether that is too long.
+    pub is_stalled: bool,
+}
+
+impl std::fmt::Display for LoopReport {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the {} has waited {} s for {}", self.name, self.seconds, self.waits_for)
+    }
+}
+
+impl Liveness {
+    /// Lets `elapsed` pass, and sets the time after which a loop is stalled.
+    pub fn advance(&self, elapsed: Duration, limit: Duration) {
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        self.0.limit_ms.store(millis(limit), SeqCst);
+        self.0.now_ms.fetch_add(millis(elapsed), SeqCst);
+    }
+
+    /// Registers `work` as a loop until it is dropped.
+    pub fn watch<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
+        let (liveness, id) = (self.clone(), self.0.next_id.fetch_add(1, SeqCst));
+        let state = Arc::new(Loop { name, polled_ms: self.now_ms().into(), ..Loop::default() });
+        lock(&self.0.loops).insert(id, state.clone());
+        let mut work = Box::pin(CURRENT.scope((self.clone(), state.clone()), work));
+        let registration = LoopGuard { liveness, id };
+        poll_fn(move |context| {
+            state.polled_ms.store(registration.liveness.now_ms(), SeqCst);
+            state.is_being_polled.store(true, SeqCst);
+            let result = work.as_mut().poll(context);
+            state.is_being_polled.store(false, SeqCst);
+            result
+        })
+    }
+
+    /// Every wait of every loop.
+    pub fn loops(&self) -> Vec<LoopReport> {
+        self.report(false)
+    }
+
+    /// The waits that have lasted too long.
+    pub fn stalls(&self) -> Vec<LoopReport> {
+        self.report(true)
+    }
+
+    /// The stalled loops by name, with what each waits for.
+    pub fn stalled_loops(&self) -> BTreeMap<String, String> {
+        self.stalls().into_iter().map(|stall| (stall.name, stall.waits_for)).collect()
+    }
+
+    /// The optional features that do not work, with the reason.
+    pub fn failed_features(&self) -> BTreeMap<String, String> {
+        lock(&self.0.failed_features).clone()
+    }
+
+    /// Records why an optional feature does not work, or with `None` that it does. Changes are logged.
+    pub fn set_feature_error(&self, feature: &'static str, error: Option<String>) {
+        let previous = match error.clone() {
+            Some(error) => lock(&self.0.failed_features).insert(feature.to_owned(), error),
+            None => lock(&self.0.failed_features).remove(feature),
+        };
+        match error {
+            _ if error == previous => {}
+            Some(error) => tracing::warn!(feature, error, "the agent runs without an optional feature"),
+            None => tracing::info!(feature, "an optional feature works again"),
+        }
+    }
+
+    /// Whether Raft cannot write. Loops may then stall without a fault of the agent.
+    pub fn has_storage_error(&self) -> bool {
+        self.0.has_storage_error.load(SeqCst)
+    }
+
+    pub(crate) fn set_storage_error(&self, has_error: bool) {
+        self.0.has_storage_error.store(has_error, SeqCst);
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.0.now_ms.load(SeqCst)
+    }
+
+    fn report(&self, only_stalls: bool) -> Vec<LoopReport> {
+        let (now_ms, limit_ms) = (self.now_ms(), self.0.limit_ms.load(SeqCst));
+        let mut reports = Vec::new();
+        for state in lock(&self.0.loops).values() {
+            let waits = lock(&state.waits);
+            // In this order, so that a poll that has just begun is not given the time of the previous one.
+            let (must_end, since_ms) = (state.is_being_polled.load(SeqCst), state.polled_ms.load(SeqCst));
+            let own = Wait { subject: if must_end { BLOCKED } else { IDLE }, since_ms, must_end };
+            for wait in waits.values().chain((must_end || waits.is_empty()).then_some(&own)) {
+                let age_ms = now_ms.saturating_sub(wait.since_ms);
+                let is_stalled = wait.must_end && age_ms > limit_ms;
+                if is_stalled || !only_stalls {
+                    let (name, waits_for) = (state.name.to_owned(), wait.subject.to_owned());
+                    reports.push(LoopReport { name, waits_for, seconds: age_ms / 1000, is_stalled });
+                }
+            }
+        }
+        reports
+    }
+}
+
+/// Registers `work` as a loop in the registry of the calling loop, if there is one.
+pub(crate) fn watch<F: Future>(name: &'static str, work: F) -> impl Future<Output = F::Output> {
+    CURRENT.try_with(|(liveness, _)| liveness.clone()).unwrap_or_default().watch(name, work)
+}
+
+/// Marks work of the calling loop that ends soon, whatever other machines do. If it does not, the agent is restarted.
+pub fn step<F: Future>(subject: &'static str, work: F) -> impl Future<Output = F::Output> {
+    track(subject, true, work)
+}
+
+/// Names a wait of the calling loop that may last for any time, such as for a quorum or a registry.
+pub fn waiting<F: Future>(subject: &'static str, work: F) -> impl Future<Output = F::Output> {
+    track(subject, false, work)
+}
+
+fn track<F: Future>(subject: &'static str, must_end: bool, work: F) -> impl Future<Output = F::Output> {
+    let guard = CURRENT.try_with(|(liveness, state)| {
+        let id = liveness.0.next_id.fetch_add(1, SeqCst);
+        lock(&state.waits).insert(id, Wait { subject, since_ms: liveness.now_ms(), must_end });
+        WaitGuard { state: state.clone(), id }
+    });
+    work.inspect(move |_| drop(guard))
+}
+
+struct LoopGuard {
+    liveness: Liveness,
+    id: u64,
+}
+
+impl Drop for LoopGuard {
+    fn drop(&mut self) {
+        lock(&self.liveness.0.loops).remove(&self.id);
+    }
+}
+
+struct WaitGuard {
+    state: Arc<Loop>,
+    id: u64,
+}
+
+impl Drop for WaitGuard {
+    fn drop(&mut self) {
+        lock(&self.state.waits).remove(&self.id);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn a_step_stalls_but_an_idle_loop_and_an_outside_wait_do_not() {
+        let (liveness, (finish, finished)) = (Liveness::default(), tokio::sync::oneshot::channel::<()>());
+        let mut loops = Box::pin(liveness.watch("idle", async {
+            let pulling = watch("task", async { waiting("a registry", pending::<()>()).await });
+            futures::join!(pulling, watch("allocator", async { step("a lock", finished).await }))
+        }));
+        assert!((&mut loops).now_or_never().is_none());
+        liveness.advance(LIMIT, LIMIT);
+        assert_eq!((liveness.loops().len(), liveness.stalls().len()), (3, 0));
+        liveness.advance(LIMIT, LIMIT);
+        assert_eq!(liveness.stalled_loops(), [("allocator".to_owned(), "a lock".to_owned())].into());
+        finish.send(()).unwrap();
+        assert!((&mut loops).now_or_never().is_none());
+        assert_eq!(liveness.stalls(), []);
+        drop(loops);
+        assert_eq!(liveness.loops(), []);
+    }
+
+    #[test]
+    fn a_loop_that_blocks_its_thread_stalls() {
+        let liveness = Liveness::default();
+        let blocking = liveness.watch("dispatcher", async {
+            liveness.advance(LIMIT * 2, LIMIT);
+            liveness.stalls()[0].to_string()
+        });
+        assert_eq!(blocking.now_or_never().unwrap(), format!("the dispatcher has waited 120 s for {BLOCKED}"));
+    }
+}

@@ -1,0 +1,35 @@
+//! Lets code that waits for another process say so to the user of a command. The settings apply to the whole process.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+static PRINTER: OnceLock<fn(&str)> = OnceLock::new();
+static TIME_SCALE: OnceLock<f64> = OnceLock::new();
+
+/// Declares that a user waits for this process, and how notices reach them. Only the first call has an effect.
+pub fn set_printer(print: fn(&str)) {
+    PRINTER.get_or_init(|| print);
+}
+
+/// Multiplies the time limits of such waits, if `factor` is a positive number. Only the first call has an effect.
+pub fn set_time_scale(factor: f64) {
+    if factor.is_finite() && factor > 0.0 {
+        TIME_SCALE.get_or_init(|| factor.clamp(0.01, 1000.0));
+    }
+}
+
+/// A time limit, multiplied by the time scale.
+pub fn scaled(limit: Duration) -> Duration {
+    limit.mul_f64(TIME_SCALE.get().copied().unwrap_or(1.0))
+}
+
+/// Tells the user, if there is one, for whom this process waits.
+pub fn announce(subject: &str) {
+    if let Some(print) = PRINTER.get() {
+        print(subject);
+    }
+}
+
+pub(crate) fn has_user() -> bool {
+    PRINTER.get().is_some()
+}
