@@ -13,12 +13,10 @@ use super::ControlService;
 use crate::certificates;
 use crate::error::Error;
 use crate::model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
+use crate::routes::errors::NO_INGRESS_NETWORK;
 use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
 use crate::routes::{RouteResolver, target_ports};
 use crate::store::View;
-
-pub(super) const NO_INGRESS_NETWORK: &str =
-    "routes need an ingress network: create one with `skep network create --driver overlay --ingress ingress`";
 
 impl ControlService {
     pub(super) fn route_resolver(&self) -> MutexGuard<'_, RouteResolver> {

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools;
 use skep_routes::config::ServiceRoutes;
-use skep_routes::{Middleware, Resolved, Route, Target, Tls};
+use skep_routes::{Middleware, Resolved, Route, Tls};
 use tonic::{Request, Response, Status};
 
-use super::route_checks::NO_INGRESS_NETWORK;
 use super::{ControlService, propose_error_to_api};
 use crate::api::routes_server::Routes;
 use crate::api::{
@@ -17,8 +16,8 @@ use crate::api::{
 use crate::certificates;
 use crate::error::Error;
 use crate::model::{Node, ROUTES_SINCE, proxy_node_filter};
-use crate::routes::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
-use crate::routes::{parse_declaration, serving_port};
+use crate::routes::errors::{configuration_errors, count_backends};
+use crate::routes::parse_declaration;
 use crate::store::{ServiceGroup, View, require_min_schema_level};
 
 /// How many nodes or services a warning names.
@@ -99,23 +98,14 @@ fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64
     let (host, tls) = (route.matcher.host.to_string(), &route.tls);
     let certificate = certificates::status(view, &host, tls, now_ns);
     let tasks = route.target.as_ref().map_or(Ok(0), |target| count_backends(view, target));
-    let user_errors = secret_uses(route)
-        .filter(|(_, usage)| *usage == SecretUse::Users)
-        .filter_map(|(name, _)| find_secret(view, name).and_then(|secret| users_from_secret(secret)).err());
     let auth_errors = route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ForwardAuth(auth) => {
             Some(format!("forward-auth: {}", count_backends(view, auth.target.as_ref()?).err()?))
         }
         _ => None,
     });
-    let errors = route
-        .error
-        .clone()
-        .into_iter()
-        .chain(user_errors)
-        .chain([certificate.error])
-        .chain(tasks.clone().err())
-        .chain(auth_errors);
+    let errors =
+        configuration_errors(view, route).chain([certificate.error]).chain(tasks.clone().err()).chain(auth_errors);
     RouteStatus {
         name: route.matcher.to_string(),
         host,
@@ -127,32 +117,6 @@ fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64
         expires_at_ns: certificate.expires_at_ns,
         error: errors.filter(|error| !error.is_empty()).join("; "),
         from_labels: route.matcher.priority.is_some(),
-    }
-}
-
-/// How many tasks take a target's requests, or why none does.
-fn count_backends(view: &View, target: &Target) -> Result<u32, String> {
-    let service = view.services().get(target.service_id.as_str()).ok_or("its service was removed")?;
-    let (name, port) = (service.name(), u32::from(target.port));
-    if let Some(reason) = service.spec.unroutable_reason() {
-        return Err(format!("service {name}: {reason}"));
-    }
-    let (mut running, mut on_current_nodes, mut serving) = (0, 0, 0);
-    for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && !task.status.draining)
-    {
-        let Some(node) = view.node_of(task).filter(|node| !node.is_down()) else { continue };
-        running += 1;
-        if node.supports_routes() {
-            on_current_nodes += 1;
-            serving += u32::from(serving_port(service, task, port).is_some());
-        }
-    }
-    match (running, on_current_nodes, serving) {
-        (_, _, 1..) => Ok(serving),
-        _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
-        (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
-        (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),
-        _ => Err(format!("no task has been updated for this route yet: see `skep service ps {name}`")),
     }
 }
 

@@ -20,6 +20,13 @@ use crate::store::{ServiceGroup, View};
 
 /// How the status message of an automatic rollback begins. Its cause follows.
 const ROLLED_BACK: &str = "update rolled back ";
+const ROLLBACK_COMPLETED: &str = "rollback completed";
+
+/// Whether a failed update began this rollback, and not a user. The stored status says so only by naming a cause.
+pub(crate) fn is_automatic_rollback(status: &UpdateStatus) -> bool {
+    let has_cause = status.message.strip_prefix(ROLLBACK_COMPLETED).is_some_and(|rest| rest.starts_with(", "));
+    has_cause || status.message.starts_with(ROLLED_BACK)
+}
 
 /// Returns the slots to replace now, or the service with its update moved to another phase.
 pub(crate) fn plan_rolling_update(
@@ -446,7 +453,7 @@ fn finish_update(
         return (BTreeSet::new(), None);
     }
     let (state, message) = if rollback {
-        (UpdateState::RollbackCompleted, "rollback completed")
+        (UpdateState::RollbackCompleted, ROLLBACK_COMPLETED)
     } else {
         (UpdateState::Completed, "update completed")
     };

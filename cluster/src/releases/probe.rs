@@ -1,5 +1,6 @@
 //! Checks that a converged service accepts connections on the ports of its routes, through tunnels to its tasks.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -31,7 +32,7 @@ const PARALLELISM: usize = 4;
 
 /// The result of connecting to one task, or to all. Among tasks, the lowest decides.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+pub(crate) enum Answer {
     Accepted,
     Unknown(String),
     LoopbackOnly,
@@ -107,6 +108,21 @@ pub(crate) async fn probe_routes(
         check.set_outcome(if is_final { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
     }
     check
+}
+
+/// Connects once to each port of a service's routes, whether or not the service has converged.
+pub(crate) async fn probe_ports(
+    broker: &LogBroker,
+    clock: &dyn Clock,
+    view: &View,
+    service: &Service,
+) -> BTreeMap<u32, Answer> {
+    let tasks =
+        view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired()).collect();
+    let prober = Prober { broker, clock, view, service, tasks, confirmations: 0 };
+    let ports: Vec<u32> = service.route_ports().iter().map(|route| route.port).unique().collect();
+    let probes: Vec<_> = ports.iter().map(|port| prober.probe_port(*port)).collect();
+    ports.into_iter().zip(join_all(probes).await).collect()
 }
 
 fn describe_answer(answer: &Answer, RoutePort { route, port, .. }: &RoutePort) -> Option<String> {

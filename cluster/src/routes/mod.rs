@@ -1,5 +1,6 @@
 //! The swarm's route table, derived from its services. It is never stored: each reader keeps a [`RouteResolver`].
 
+pub(crate) mod errors;
 pub(crate) mod secrets;
 mod settings;
 

@@ -1,6 +1,6 @@
 //! The state of each data's backups in each target, for `volume ls`, the dashboard and the metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::SECOND_NS;
 
@@ -13,7 +13,7 @@ use crate::api::{BackupHealth, OperationDetails, VolumeCopy, VolumeOperation, Vo
 use crate::catalog::Snapshot;
 use crate::store::View;
 
-/// How long a scheduled backup may wait for other operations.
+/// How long a scheduled backup may wait for other operations, unless its next run is due sooner.
 const OVERDUE_NS: i64 = 3600 * SECOND_NS;
 
 pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
@@ -51,9 +51,10 @@ pub(super) fn is_reported(view: &View, subject: Subject<'_>, run: &VolumeOperati
 
 /// Adds the policies of services that have not started a task yet.
 fn add_policies_without_data(view: &View, health: &mut Vec<BackupHealth>) {
+    let slots = view.volume_copies().values().flat_map(|copy| copy.parsed_slots());
+    let with_data: BTreeSet<&str> = slots.map(|(name, _)| name).collect();
     for service in view.services().values().filter(|it| !it.pending_delete && !it.spec.backups.is_empty()) {
-        let mut slots = view.volume_copies().values().flat_map(|copy| copy.parsed_slots());
-        if !slots.any(|(name, _)| name == service.name()) {
+        if !with_data.contains(service.name()) {
             health.extend(service.spec.backups.iter().map(|policy| BackupHealth {
                 target: policy.target.clone(),
                 volume: policy.volume.clone(),
@@ -147,7 +148,9 @@ fn has_failed(run: &&VolumeOperation) -> bool {
 }
 
 fn overdue_reason(next: &VolumeOperation, now_ns: i64) -> Option<String> {
-    if !next.is_backup() || now_ns.saturating_sub(next.due_ns) < OVERDUE_NS {
+    let has_lost_its_turn =
+        || !next.is_running() && next.due_ns < now_ns && timetable(next).0.next_run_after(next.due_ns) < now_ns;
+    if !next.is_backup() || now_ns.saturating_sub(next.due_ns) < OVERDUE_NS && !has_lost_its_turn() {
         return None;
     }
     let cause = if next.error.is_empty() { "see `skep volume ps`" } else { &next.error };

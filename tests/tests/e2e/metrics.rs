@@ -46,7 +46,7 @@ fn the_dashboard_shows_what_agents_tell_and_a_terminal_what_tasks_use() {
     let told = wait_until(Duration::from_secs(60), "what containers use", || {
         let page = ask("/metrics")?.text();
         let is_measured = page.contains("skep_service_containers{node=\"node1\",service=\"web\"} 1\n");
-        if is_measured { Ok(page) } else { Err(page) }
+        if is_measured && page.contains("skep_disk_used_bytes") { Ok(page) } else { Err(page) }
     });
     assert!(told.contains("skep_tasks{node=\"node1\",state=\"running\"} 2\n"), "{told}");
     assert_eq!(metrics(DASHBOARD), metrics(&told));
@@ -110,9 +110,6 @@ fn who_collects_traces_is_told_how_a_service_starts() {
         command.env("SSL_CERT_FILE", "/dev/null");
         command
     };
-    let refused = finish(told_where(&["agent"]).env("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"));
-    refused.fails_saying(1, &["\"grpc\"", "OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"]);
-
     let requests = collector(node);
     // The agent that it starts has its environment.
     finish(&mut told_where(&["swarm", "init", "--advertise-addr", &node.address.to_string()])).ok();

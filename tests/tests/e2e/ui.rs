@@ -77,6 +77,14 @@ fn a_swarm_is_seen_as_it_moves() {
     wait_line(&terminal, "read-only", &["shell"]);
     terminal.send("3").unwrap();
     wait_line(&terminal, "node1 ", &["ready", "active", "leader", "%"]);
+    let job = ["--mode", "replicated-job", "--restart-condition", "none", "busybox", "false"];
+    node.skep(&[&["service", "create", "-d", "--name", "work"], &job[..]].concat()).ok();
+    terminal.send("1").unwrap();
+    wait_line(&terminal, "work ", &["job-failed"]);
+    terminal.send("7/work\r").unwrap();
+    wait_line(&terminal, "job-failed ", &["work", "the job failed"]);
+    terminal.send("\r").unwrap();
+    wait_line(&terminal, "", &["--force"]);
     terminal.send("q").unwrap();
     ended_well(&mut terminal, 0);
 

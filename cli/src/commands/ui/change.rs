@@ -46,7 +46,7 @@ pub(super) fn operation_key_bindings(view: View) -> &'static [(char, Operation)]
         View::Nodes => &[('d', Operation::Drain), ('a', Operation::Activate)],
         View::Containers => &[('t', Operation::Stop), ('r', Operation::Restart), ('x', Operation::Remove)],
         View::Stacks | View::Networks | View::Images | View::Volumes => &[('x', Operation::Remove)],
-        View::Tasks | View::Events => &[],
+        View::Tasks | View::Events | View::Problems => &[],
     }
 }
 
@@ -82,7 +82,9 @@ impl Change {
         match self.object.view {
             View::Containers | View::Images | View::Volumes => self.apply_locally(node).await.map(|()| Vec::new()),
             View::Networks => Ok(node.engine().remove_network(&self.object.id).await.map(|()| Vec::new())?),
-            View::Services | View::Nodes | View::Stacks | View::Tasks | View::Events => self.apply_in_swarm(node).await,
+            View::Services | View::Nodes | View::Stacks | View::Tasks | View::Events | View::Problems => {
+                self.apply_in_swarm(node).await
+            }
         }
     }
 

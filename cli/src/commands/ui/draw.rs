@@ -17,7 +17,7 @@ const GAP: usize = 2;
 const GLOBAL_KEY_HELP: [(&str, &str); 10] = [
     ("↑ ↓ j k", "select a row; PgUp, PgDn, Home and End jump further"),
     ("Tab ← → 1 2 3", "another list"),
-    ("Enter", "open: tasks of a service, services of a stack"),
+    ("Enter", "open: tasks of a service, services of a stack, a remedy"),
     ("Esc", "back; clears a filter first"),
     ("/", "filter by text"),
     ("l", "logs, live; ← → for long lines"),
@@ -94,7 +94,7 @@ fn draw_list_page(sheet: &mut Canvas<'_>, model: &Model) {
         x = sheet.draw_text_at(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
     }
     let rows = page.visible_rows();
-    sheet.draw_full_line(1, &format_page_title(page, rows.len(), &model.parent_status()), bold_style());
+    sheet.draw_full_line(1, &format_page_title(page, rows.len(), &model.title_remark()), bold_style());
     draw_table(sheet, page.view, &rows, page.chosen);
 }
 
@@ -253,15 +253,15 @@ mod tests {
     fn a_list_fits_a_small_window_and_uses_a_wide_one() {
         let model = swarm(false);
         let lines = drawn(&model, 80, 24);
-        assert_eq!(lines[0], " 1 Services  2 Tasks  3 Nodes  4 Stacks  5 Networks  6 Events");
+        assert_eq!(lines[0], " 1 Services  2 Tasks  3 Nodes  4 Stacks  5 Networks  6 Events  7 Problems");
         assert_eq!(lines[1], "Services (3)");
-        assert_eq!(lines[2], "NAME  TASKS  UPDATE    CPU %    MEMORY  IMAGE       PORTS");
-        assert_eq!(lines[3], "api   0/1                 --        --  nginx:1.27");
-        assert_eq!(lines[5], "web   1/1                 --        --  nginx:1.27");
+        assert_eq!(lines[2], "NAME  TASKS  STATE    CPU %    MEMORY  IMAGE       PORTS");
+        assert_eq!(lines[3], "api   0/1                --        --  nginx:1.27");
+        assert_eq!(lines[5], "web   1/1                --        --  nginx:1.27");
         assert_eq!(lines[23], "? help  q quit  l logs");
         assert_eq!(drawn(&model, 200, 50)[2..6], lines[2..6]);
-        let narrow = drawn(&model, 50, 24);
-        assert_eq!(narrow[5], "web   1/1                 --        --  ngin…");
+        let narrow = drawn(&model, 49, 24);
+        assert_eq!(narrow[5], "web   1/1                --        --  ngin…");
     }
 
     #[test]

@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::change::Change;
 use super::model::{FeedUpdate, Subscription};
+use super::problems::Problems;
 use super::snapshot::{Usage, Usages};
 use super::view::{Object, Scope, TextViewKind, View, strip_control_sequences};
 use crate::commands::container::stats;
@@ -37,6 +38,8 @@ use crate::format::output;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between samples of container usage.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between requests for the problems.
+const PROBLEMS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long events are debounced before a list is reloaded.
 const RELOAD_DEBOUNCE: Duration = Duration::from_millis(200);
 /// How far back events are shown.
@@ -77,7 +80,8 @@ impl Feed {
                 Scope::Swarm => {
                     tokio::join!(
                         self.retry_forever(|| self.stream_swarm_overview()),
-                        self.retry_forever(|| self.stream_swarm_events(&told))
+                        self.retry_forever(|| self.stream_swarm_events(&told)),
+                        self.poll_problems()
                     );
                 }
                 Scope::Machine => self.retry_forever(|| self.watch_local_objects(&told)).await,
@@ -143,6 +147,19 @@ impl Feed {
             self.teller.send_update(news).await;
         }
         unheard
+    }
+
+    /// Problems also begin and end without a change in the store, so they are polled.
+    async fn poll_problems(&self) {
+        let mut before = None;
+        loop {
+            let status = self.node.engine().swarm_status(true).await;
+            let problems = Problems::new(status.map_err(|error| error.to_string()));
+            if before.replace(problems.clone()).as_ref() != Some(&problems) {
+                self.teller.send_update(FeedUpdate::Problems(problems)).await;
+            }
+            tokio::time::sleep(PROBLEMS_INTERVAL).await;
+        }
     }
 
     async fn stream_swarm_overview(&self) -> Result<()> {
@@ -226,7 +243,7 @@ impl Feed {
                 FeedUpdate::Volumes(run_blocking(move || Ok(engine.list_volumes(&Filters::default())?)).await?.volumes)
             }
             View::Networks => FeedUpdate::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
-            View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events => return Ok(()),
+            View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events | View::Problems => return Ok(()),
         };
         self.teller.send_update(news).await;
         Ok(())

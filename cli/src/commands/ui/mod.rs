@@ -13,6 +13,7 @@ mod change;
 mod draw;
 mod feed;
 mod model;
+mod problems;
 mod snapshot;
 mod view;
 

@@ -8,6 +8,7 @@ use skep_engine::docker::volume::Volume;
 use skep_engine::swarm::overview::Overview;
 
 use super::change::{self, Change, Operation};
+use super::problems::Problems;
 use super::snapshot::{Snapshot, Usages};
 use super::view::{Object, Row, Scope, Text, TextViewKind, Tone, View, contains_ignoring_case};
 use crate::terminal::Key;
@@ -21,6 +22,7 @@ const SCROLL_STEP: usize = 20;
 #[derive(Debug)]
 pub(super) enum FeedUpdate {
     Swarm(Overview),
+    Problems(Problems),
     Containers(Vec<Summary>),
     Images(Vec<Image>),
     Volumes(Vec<Volume>),
@@ -157,9 +159,13 @@ impl Model {
         Subscription { view: self.page.view, text, opened: self.opened }
     }
 
-    /// The status of the current list's parent object.
-    pub(super) fn parent_status(&self) -> String {
-        self.seen.service_status(self.page.within.as_ref())
+    /// What the title says besides the list's name: the state of its parent service, or else how many problems there are.
+    pub(super) fn title_remark(&self) -> String {
+        match &self.page.within {
+            Some(parent) => self.seen.problems.describe_service(&parent.id),
+            None if self.page.view == View::Problems => self.seen.problems.list_remark().to_owned(),
+            None => self.seen.problems.headline(),
+        }
     }
 
     /// Applies updates. Rows are rebuilt once per batch, as there may be thousands.
@@ -183,6 +189,10 @@ impl Model {
             FeedUpdate::Networks(networks) => self.seen.set_networks(networks),
             FeedUpdate::Usages(usages) => self.seen.set_usages(usages),
             FeedUpdate::Events(events) => self.seen.add_events(&events),
+            FeedUpdate::Problems(problems) => {
+                self.seen.problems = problems;
+                return true;
+            }
             FeedUpdate::Lines(opened, lines) => {
                 if let Some(text) = self.text.as_mut().filter(|_| opened == self.opened) {
                     text.append_lines(lines);
@@ -296,6 +306,9 @@ impl Model {
                 self.above.push(above);
                 self.rebuild_rows();
             }
+            (None, Some(object)) if object.view == View::Problems => {
+                self.notice = self.seen.problems.explain(&object.id).map(|text| (Tone::Usual, text));
+            }
             _ => self.open_text_view(TextViewKind::Inspect),
         }
     }
@@ -304,7 +317,7 @@ impl Model {
         let can_be = match topic {
             TextViewKind::Logs => self.page.view.has_processes(),
             // These have nothing to inspect.
-            TextViewKind::Inspect => !matches!(self.page.view, View::Stacks | View::Events),
+            TextViewKind::Inspect => !matches!(self.page.view, View::Stacks | View::Events | View::Problems),
         };
         self.text = self.page.selected_object().filter(|_| can_be).map(|object| Text::new(topic, object));
         self.opened += 1;

@@ -11,6 +11,7 @@ use skep_engine::docker::network::Network;
 use skep_engine::docker::volume::Volume;
 use skep_engine::swarm::overview::{NetworkLine, NodeLine, Overview, ServiceLine, TaskLine};
 
+use super::problems::Problems;
 use super::view::{Object, Row, Tone, View};
 use crate::commands::container::list as containers;
 use crate::commands::image::list as images;
@@ -35,6 +36,7 @@ pub(super) type Usages = BTreeMap<String, Usage>;
 /// The latest known state.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
+    pub problems: Problems,
     nodes: BTreeMap<String, NodeLine>,
     services: BTreeMap<String, ServiceLine>,
     tasks: BTreeMap<String, TaskLine>,
@@ -53,7 +55,6 @@ pub(super) struct Snapshot {
 struct TaskCounts {
     running: u64,
     wanted: u64,
-    done: u64,
 }
 
 impl Usage {
@@ -129,18 +130,11 @@ impl Snapshot {
             View::Stacks => self.stack_rows(),
             View::Networks => self.network_rows(),
             View::Events => self.events.iter().cloned().collect(),
+            View::Problems => self.problems.rows(),
             View::Containers => self.containers.iter().map(|container| self.build_container_row(container)).collect(),
             View::Images => self.images.iter().filter_map(build_image_row).collect(),
             View::Volumes => self.volumes.iter().map(build_volume_row).collect(),
         }
-    }
-
-    /// The status of the opened service: its update or rollback, or its allocation error.
-    pub(super) fn service_status(&self, within: Option<&Object>) -> String {
-        let service = within.filter(|object| object.view == View::Services).and_then(|one| self.services.get(&one.id));
-        let Some(service) = service else { return String::new() };
-        let said = [service.update, &service.update_message, &service.trouble];
-        said.into_iter().filter(|said| !said.is_empty()).collect::<Vec<_>>().join(": ")
     }
 
     fn cpu_and_memory_cells(&self, id: &str) -> (String, &str) {
@@ -153,10 +147,9 @@ impl Snapshot {
         let mut counts: BTreeMap<&str, TaskCounts> = BTreeMap::new();
         for task in self.tasks.values() {
             let count = counts.entry(&task.service).or_default();
-            let is_wanted = task.desired == "running";
+            let is_wanted = task.desired == "running" && task.state != "complete";
             count.wanted += u64::from(is_wanted);
             count.running += u64::from(is_wanted && task.state == "running");
-            count.done += u64::from(task.state == "complete");
         }
         counts
     }
@@ -176,20 +169,9 @@ impl Snapshot {
 
     fn build_service_row(&self, service: &ServiceLine, counts: &BTreeMap<&str, TaskCounts>) -> Row {
         let count = counts.get(service.id.as_str()).copied().unwrap_or_default();
-        let wanted = service.replicas.unwrap_or(count.wanted);
         let is_job = service.mode.contains("job") || service.mode == "cron";
-        let tasks = match is_job {
-            true => format!("{} ({} done)", count.running, count.done),
-            false => format!("{}/{wanted}", count.running),
-        };
-        let tone = match service.update {
-            _ if !service.trouble.is_empty() => Tone::Bad,
-            update if update.contains("paused") => Tone::Bad,
-            "updating" | "rollback_started" => Tone::Busy,
-            _ if !is_job && count.running < wanted => Tone::Busy,
-            _ => Tone::Usual,
-        };
-        let state = if service.trouble.is_empty() { service.update } else { &service.trouble };
+        let tasks = format!("{}/{}", count.running, service.replicas.filter(|_| !is_job).unwrap_or(count.wanted));
+        let (tone, state) = self.problems.service_state(&service.id);
         let (cpu, memory) = self.cpu_and_memory_cells(&service.id);
         // Drop the limit, which is only the nodes' total memory.
         let memory = format!("{:>8}", memory.split(" /").next().unwrap_or_default());
@@ -254,16 +236,17 @@ impl Snapshot {
             *running.entry(&task.node).or_default() += 1;
         }
         let row = |node: &NodeLine| {
+            let cause = self.problems.first_of(&node.id).map_or("", |problem| &problem.cause);
             let tone = match (node.state, node.availability) {
-                _ if !node.trouble.is_empty() => Tone::Bad,
+                _ if !cause.is_empty() => Tone::Bad,
                 ("ready", "active") => Tone::Usual,
-                ("ready", _) => Tone::Busy,
-                _ => Tone::Bad,
+                _ => Tone::Busy,
             };
+            let error = if cause.is_empty() { &node.trouble } else { cause };
             let role = if node.leads { "leader" } else { node.role };
             let tasks = running.get(node.id.as_str()).copied().unwrap_or_default().to_string();
             let (cpu, memory) = self.cpu_and_memory_cells(&node.id);
-            let words = [node.state, node.availability, role, &tasks, &cpu, memory, &node.trouble];
+            let words = [node.state, node.availability, role, &tasks, &cpu, memory, error];
             let cells = std::iter::once(node.name.as_str()).chain(words).map(str::to_owned).collect();
             Row { id: node.id.clone(), name: node.name.clone(), tone, cells }
         };
@@ -283,7 +266,7 @@ impl Snapshot {
             all.wanted += count.wanted;
         }
         let row = |(name, (services, count)): (&str, (u64, TaskCounts))| {
-            let tone = if count.running < count.wanted { Tone::Busy } else { Tone::Usual };
+            let tone = if self.problems.affects_stack(name) { Tone::Bad } else { Tone::Usual };
             let tasks = format!("{}/{}", count.running, count.wanted);
             let cells = vec![name.to_owned(), services.to_string(), tasks];
             Row { id: name.to_owned(), name: name.to_owned(), tone, cells }
@@ -357,6 +340,7 @@ fn format_time(time: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use skep_engine::swarm::status::{GetStatusResponse, Problem};
 
     use super::*;
 
@@ -429,15 +413,24 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_is_stuck_says_why() {
+    fn only_the_leader_decides_what_is_a_problem() {
         let mut seen = swarm();
-        let update_message = "update paused due to failure".to_owned();
-        let stuck = ServiceLine { update: "paused", update_message, ..service("s1", "web", Some(1)) };
-        seen.apply_overview(Overview { changes: true, services: vec![stuck], ..Overview::default() });
-        let object = Object { view: View::Services, id: "s1".to_owned(), name: "web".to_owned() };
-        assert_eq!(seen.service_status(Some(&object)), "paused: update paused due to failure");
-        let rows = seen.rows_for_view(View::Services, None);
-        assert_eq!((cells(&rows, 3)[0].as_str(), rows[0].tone), ("web 1/1 paused", Tone::Bad));
+        let tones = |seen: &Snapshot| [View::Services, View::Stacks].map(|view| seen.rows_for_view(view, None)[0].tone);
+        assert_eq!(tones(&seen), [Tone::Usual; 2]);
+        let problem = Problem {
+            kind: "update-failed".into(),
+            cause: "update paused".into(),
+            service_id: "s1".into(),
+            stack: "shop".into(),
+            ..Problem::default()
+        };
+        seen.problems =
+            Problems::new(Ok(GetStatusResponse { problems: vec![problem], ..GetStatusResponse::default() }));
+        assert_eq!(tones(&seen), [Tone::Bad; 2]);
+        assert_eq!(cells(&seen.rows_for_view(View::Services, None), 3)[0], "web 1/2 update-failed");
+        assert_eq!(seen.problems.describe_service("s1"), "update-failed: update paused");
+        seen.problems = Problems::new(Err("the agent does not answer".into()));
+        assert_eq!(cells(&seen.rows_for_view(View::Problems, None), 3), ["not checked  the agent does not answer"]);
     }
 
     #[test]

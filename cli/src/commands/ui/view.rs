@@ -16,6 +16,7 @@ pub(super) enum View {
     Stacks,
     Networks,
     Events,
+    Problems,
     Containers,
     Images,
     Volumes,
@@ -31,9 +32,9 @@ pub(super) enum Scope {
 impl Scope {
     /// Its tabs, in the order of their digit keys.
     pub(super) fn tab_views(self) -> &'static [View] {
-        use View::{Containers, Events, Images, Networks, Nodes, Services, Stacks, Tasks, Volumes};
+        use View::{Containers, Events, Images, Networks, Nodes, Problems, Services, Stacks, Tasks, Volumes};
         match self {
-            Self::Swarm => &[Services, Tasks, Nodes, Stacks, Networks, Events],
+            Self::Swarm => &[Services, Tasks, Nodes, Stacks, Networks, Events, Problems],
             Self::Machine => &[Containers, Images, Volumes, Networks, Events],
         }
     }
@@ -48,6 +49,7 @@ impl View {
             Self::Stacks => "Stacks",
             Self::Networks => "Networks",
             Self::Events => "Events",
+            Self::Problems => "Problems",
             Self::Containers => "Containers",
             Self::Images => "Images",
             Self::Volumes => "Volumes",
@@ -63,6 +65,7 @@ impl View {
             Self::Stacks => "stack",
             Self::Networks => "network",
             Self::Events => "event",
+            Self::Problems => "problem",
             Self::Containers => "container",
             Self::Images => "image",
             Self::Volumes => "volume",
@@ -71,12 +74,13 @@ impl View {
 
     pub(super) fn column_headers(self) -> &'static [&'static str] {
         match self {
-            Self::Services => &["NAME", "TASKS", "UPDATE", "  CPU %", "  MEMORY", "IMAGE", "PORTS"],
+            Self::Services => &["NAME", "TASKS", "STATE", "  CPU %", "  MEMORY", "IMAGE", "PORTS"],
             Self::Tasks => &["NAME", "NODE", "STATE", "DESIRED", "SINCE", "ERROR"],
             Self::Nodes => &["NAME", "STATUS", "AVAILABILITY", "ROLE", "TASKS", "  CPU %", "MEMORY", "ERROR"],
             Self::Stacks => &["NAME", "SERVICES", "TASKS"],
             Self::Networks => &["NAME", "DRIVER", "SUBNETS", "ERROR"],
             Self::Events => &["TIME", "TYPE", "ACTION", "NAME", "MORE"],
+            Self::Problems => &["KIND", "OBJECT", "CAUSE"],
             Self::Containers => &["NAME", "STATE", "  CPU %", "MEMORY", "IMAGE", "PORTS"],
             Self::Images => &["NAME", "ID", "SIZE", "CREATED"],
             Self::Volumes => &["NAME", "DRIVER", "MOUNTPOINT"],

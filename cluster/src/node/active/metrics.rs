@@ -8,9 +8,11 @@ use prometheus_client::registry::Registry;
 use skep_common::duration::SECOND_NS;
 
 use super::ActiveNode;
-use crate::api::LocalState;
+use crate::api::{FilesystemUsage, LocalState};
 use crate::control::count_service_tasks;
 use crate::metrics::{register_gauge, register_gauges};
+use crate::node_reports::NodeReports;
+use crate::problems::Evaluation;
 use crate::store::{Store, View};
 use crate::volumes::backup_health;
 
@@ -47,8 +49,76 @@ impl ActiveNode {
         if leadership.leading {
             register_swarm_metrics(&raft.view(), registry);
             register_backup_metrics(&raft.view(), self.clock().now_ns(), registry);
+            if let Some(monitor) = manager.problems() {
+                register_problem_metrics(&raft.view(), &monitor.evaluate(), registry);
+                register_disk_metrics(&raft.view(), monitor.node_reports(), registry);
+            }
         }
     }
+}
+
+/// Registers a gauge with several labels.
+fn register_series<'a, const N: usize>(
+    registry: &mut Registry,
+    (name, help): (&str, &str),
+    series: impl Iterator<Item = ([(&'static str, &'a str); N], i64)>,
+) {
+    let family = Family::<[(&str, String); N], Gauge>::default();
+    for (labels, value) in series {
+        family.get_or_create(&labels.map(|(name, text)| (name, escape_label(text)))).set(value);
+    }
+    registry.register(name, help, family);
+}
+
+/// The encoder writes values as they are, and the format knows only these escapes.
+fn escape_label(text: &str) -> String {
+    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+}
+
+fn register_problem_metrics(view: &View, evaluation: &Evaluation, registry: &mut Registry) {
+    let problems = evaluation.problems.iter().map(|it| {
+        let silenced = if it.is_silenced { "true" } else { "false" };
+        (
+            [
+                ("kind", &*it.kind),
+                ("object", &it.object),
+                ("id", &it.object_id),
+                ("stack", &it.stack),
+                ("silenced", silenced),
+            ],
+            1,
+        )
+    });
+    register_series(registry, ("skep_problem", "A problem that skep status lists"), problems);
+    register_gauge(registry, ("skep_problems", "Number of skep_problem series"), evaluation.problems.len() as u64);
+    let unchecked = ("skep_status_incomplete", "Whether the leader could not check everything");
+    register_gauge(registry, unchecked, (!evaluation.unchecked.is_empty()).into());
+    let states = evaluation.services.iter().filter_map(|(id, summary)| {
+        Some(([("service", view.services().get(id)?.name()), ("state", summary.state.name())], 1))
+    });
+    register_series(registry, ("skep_service_state", "The state of a service or job"), states);
+    let expiries = evaluation.certificates.iter();
+    let expiries =
+        expiries.map(|((kind, name), time_ns)| ([("type", *kind), ("name", name.as_str())], time_ns / SECOND_NS));
+    register_series(registry, ("skep_certificate_expiry_timestamp_seconds", "When a certificate expires"), expiries);
+}
+
+fn register_disk_metrics(view: &View, reports: &NodeReports, registry: &mut Registry) {
+    let reports = reports.snapshot();
+    let mut register = |what, value: fn(&FilesystemUsage) -> u64| {
+        let disks = reports.iter().flat_map(|(id, report)| {
+            let measured = report.health.iter().flat_map(|health| &health.disks).filter(|disk| disk.error.is_empty());
+            measured.map(move |disk| {
+                let labels = [("host", view.node_name(id)), ("id", id.as_str()), ("path", disk.path.as_str())];
+                (labels, i64::try_from(value(disk)).unwrap_or(i64::MAX))
+            })
+        });
+        register_series(registry, what, disks);
+    };
+    register(("skep_disk_used_bytes", "Used space on a node's file system"), |disk| disk.used_bytes);
+    register(("skep_disk_available_bytes", "Free space on a node's file system"), |disk| disk.available_bytes);
+    register(("skep_disk_used_inodes", "Used inodes on a node's file system"), |disk| disk.used_inodes);
+    register(("skep_disk_available_inodes", "Free inodes on a node's file system"), |disk| disk.available_inodes);
 }
 
 fn register_swarm_metrics(view: &View, registry: &mut Registry) {
@@ -58,7 +128,14 @@ fn register_swarm_metrics(view: &View, registry: &mut Registry) {
     register_gauges(registry, ("skep_nodes", "Nodes of the swarm"), "state", count_occurrences(nodes));
     let (mut running, mut desired) = (Vec::new(), Vec::new());
     for service in view.services().values().filter(|service| !service.pending_delete) {
-        let counts = count_service_tasks(view, service);
+        let mut counts = count_service_tasks(view, service);
+        if service.spec.mode.is_job() {
+            // A job that has ended, or waits for its next run, should run nothing.
+            let active =
+                || view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && !task.has_completed());
+            counts.desired = active().count() as u64;
+            counts.running = active().filter(|task| task.is_running_as_desired()).count() as u64;
+        }
         running.push((service.name().to_owned(), counts.running));
         desired.push((service.name().to_owned(), counts.desired));
     }
@@ -73,7 +150,7 @@ fn register_backup_metrics(view: &View, now_ns: i64, registry: &mut Registry) {
     for health in backup_health(view, now_ns) {
         let data = if health.data_id.is_empty() { health.copy_id } else { health.data_id };
         let labels = [("volume", health.volume), ("series", health.series), ("target", health.target), ("data", data)]
-            .map(|(name, value)| (name, value.escape_default().to_string()));
+            .map(|(name, value)| (name, escape_label(&value)));
         let age_seconds = now_ns.saturating_sub(health.last_good_ns) / SECOND_NS;
         // A date in the future says nothing about the age.
         failed.get_or_create(&labels).set((!health.problem.is_empty() || age_seconds < 0).into());
@@ -109,6 +186,11 @@ mod tests {
     use crate::api::{BackupPolicy, BackupTarget, OperationPurpose, StoreTransaction, VolumeOperation, VolumePhase};
     use crate::model::{Cluster, Mode, Service, Task, TaskState, TaskStatus};
     use crate::store::create;
+
+    #[test]
+    fn a_name_cannot_end_its_label() {
+        assert_eq!(escape_label("a\"} 1\n\\é'"), r#"a\"} 1\n\\é'"#);
+    }
 
     #[test]
     fn backups_of_one_name_have_separate_series_and_a_future_date_is_no_age() {

@@ -1,0 +1,97 @@
+//! `skep status`: prints the swarm's problems.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use serde_json::{Value, json};
+use skep_common::duration::SECOND_NS;
+use skep_engine::swarm::status::{GetStatusResponse, Problem, ProblemFilter};
+use skep_engine::time::timestamp;
+
+use crate::args::status::Status;
+use crate::context::{self, Node};
+use crate::failure::{self, Failure};
+use crate::format::output::{self, List};
+use crate::format::printable;
+
+const EXIT_PROBLEMS: i32 = 1;
+const EXIT_UNCHECKED: i32 = 2;
+
+pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
+    let mut filter = ProblemFilter::default();
+    (filter.kinds, filter.stacks, filter.nodes) = (args.kind, args.stack, args.node);
+    let status = context::block_on(async { Ok(node.engine().list_problems(&filter).await?) })
+        .map_err(|error| Failure { code: EXIT_UNCHECKED, ..failure::to_printable_failure(&error) })?;
+    let code = match (status.problems.is_empty(), status.unchecked.is_empty()) {
+        (false, _) => EXIT_PROBLEMS,
+        (true, false) => EXIT_UNCHECKED,
+        (true, true) => 0,
+    };
+    match output::non_empty_format(args.format.as_deref()) {
+        _ if args.quiet => {}
+        None if code == EXIT_UNCHECKED => output::print_line("No problems were found, but the check is incomplete.")?,
+        None if code == 0 && filter == ProblemFilter::default() => output::print_line("No problems.")?,
+        None if code == 0 => output::print_line("No matching problems.")?,
+        format => print_problems(&status, format)?,
+    }
+    for sentence in &status.unchecked {
+        eprintln!("WARNING: not checked: {}", printable::line(sentence));
+    }
+    Ok(code)
+}
+
+fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()> {
+    let list = List {
+        columns: &[("SINCE", "Since"), ("KIND", "Kind"), ("OBJECT", "Object"), ("DETAIL", "Detail")],
+        more: &[
+            ("CAUSE", "Cause"),
+            ("REMEDY", "Remedy"),
+            ("STARTED AT", "StartedAt"),
+            ("TYPE", "ObjectType"),
+            ("OBJECT ID", "ObjectID"),
+            ("STACK", "Stack"),
+            ("NODE ID", "NodeID"),
+            ("SERVICE ID", "ServiceID"),
+            ("CAUSED BY NODE", "CausedByNode"),
+            ("SILENCED", "Silenced"),
+        ],
+        rows: status.problems.iter().map(|problem| problem_row(problem, status.time_ns)).collect(),
+    };
+    list.print(format, None)?;
+    if format.is_none() {
+        let remedies = status.problems.iter().map(|it| printable::line(&format!("{}: {}", it.object, it.remedy)));
+        let mut seen = BTreeSet::new();
+        let remedies: Vec<String> = remedies.filter(|remedy| seen.insert(remedy.clone())).collect();
+        output::print_line(format!("\nWhat to do:\n  {}", remedies.join("\n  ")))?;
+    }
+    Ok(())
+}
+
+fn problem_row(problem: &Problem, now_ns: i64) -> Value {
+    let started = timestamp(problem.since_ns);
+    json!({
+        "Since": started.map_or("-".to_owned(), |_| format_age(now_ns.saturating_sub(problem.since_ns) / SECOND_NS)),
+        "StartedAt": started.map(|time| format!("{time:.0}")).unwrap_or_default(),
+        "Kind": problem.kind,
+        "Object": problem.object,
+        "ObjectID": problem.object_id,
+        "ObjectType": problem.object_type,
+        "Detail": format!("{}{}", if problem.is_silenced { "(silenced) " } else { "" }, problem.cause),
+        "Cause": problem.cause,
+        "Remedy": problem.remedy,
+        "Stack": problem.stack,
+        "NodeID": problem.node_id,
+        "ServiceID": problem.service_id,
+        "CausedByNode": problem.caused_by_node,
+        "Silenced": problem.is_silenced,
+    })
+}
+
+fn format_age(seconds: i64) -> String {
+    match seconds {
+        ..120 => format!("{}s", seconds.max(0)),
+        120..7200 => format!("{}m", seconds / 60),
+        7200..172_800 => format!("{}h", seconds / 3600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}

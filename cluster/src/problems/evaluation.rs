@@ -1,0 +1,136 @@
+//! The result of an evaluation, and how the checks add to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::human::ellipsis;
+
+use super::Kind;
+use super::services::Summary;
+use crate::api::Problem;
+use crate::model::{Node, Service, ServiceId};
+use crate::store::releases::STACK_LABEL;
+
+/// The most characters in a cause, a remedy or a name.
+const TEXT_MAX: usize = 1000;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Evaluation {
+    /// By kind, then by name.
+    pub problems: Vec<Problem>,
+    /// What could not be checked, as sentences.
+    pub unchecked: Vec<String>,
+    /// Some of that only waits for a report that is due within seconds.
+    pub has_pending_checks: bool,
+    pub services: BTreeMap<ServiceId, Summary>,
+    /// When each certificate expires, by its type and name.
+    pub certificates: BTreeMap<(&'static str, String), i64>,
+    /// By kind and object ID, until `finish`.
+    collected: BTreeMap<(Kind, String), Problem>,
+    unknown: BTreeSet<(Kind, String)>,
+}
+
+/// What a problem is about.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Object<'a> {
+    type_name: &'a str,
+    pub id: &'a str,
+    name: &'a str,
+    stack: &'a str,
+    service_id: &'a str,
+    node_id: &'a str,
+}
+
+impl<'a> Object<'a> {
+    pub(super) fn new(type_name: &'a str, id: &'a str, name: &'a str) -> Self {
+        Self { type_name, id, name, ..Self::default() }
+    }
+
+    pub(super) fn swarm() -> Self {
+        Self::new("swarm", "swarm", "swarm")
+    }
+
+    pub(super) fn stack(name: &'a str) -> Self {
+        Self { stack: name, ..Self::new("stack", name, name) }
+    }
+
+    pub(super) fn service(service: &'a Service) -> Self {
+        Self::new("service", &service.id, service.name()).of_service(Some(service))
+    }
+
+    pub(super) fn node(node: &'a Node) -> Self {
+        let name = if node.hostname().is_empty() { node.id.as_str() } else { node.hostname() };
+        Self::new("node", &node.id, name).on_node(&node.id)
+    }
+
+    pub(super) fn of_service(self, service: Option<&'a Service>) -> Self {
+        service.map_or(self, |service| Self { stack: stack_of(service), service_id: &service.id, ..self })
+    }
+
+    pub(super) fn on_node(self, node_id: &'a str) -> Self {
+        Self { node_id, ..self }
+    }
+
+    pub(super) fn problem(self, kind: Kind, cause: &str, remedy: &str) -> Problem {
+        Problem {
+            kind: kind.name().to_owned(),
+            object_id: self.id.to_owned(),
+            object: one_line(self.name),
+            object_type: self.type_name.to_owned(),
+            cause: one_line(cause),
+            remedy: one_line(remedy),
+            stack: one_line(self.stack),
+            node_id: self.node_id.to_owned(),
+            service_id: self.service_id.to_owned(),
+            ..Problem::default()
+        }
+    }
+}
+
+/// Empty if the service is in no stack.
+pub(super) fn stack_of(service: &Service) -> &str {
+    service.spec.annotations.labels.get(STACK_LABEL).map_or("", String::as_str)
+}
+
+pub(super) fn one_line(text: &str) -> String {
+    ellipsis(text, TEXT_MAX).replace(char::is_control, " ")
+}
+
+impl Evaluation {
+    /// Whether the evidence about a problem that is not listed is missing, so that its absence is not its end.
+    pub(crate) fn is_unknown(&self, problem: &Problem) -> bool {
+        problem.kind.parse().is_ok_and(|kind| self.unknown.contains(&(kind, problem.object_id.clone())))
+    }
+
+    /// Adds a problem, unless the object has one of this kind already.
+    pub(super) fn add(
+        &mut self,
+        kind: Kind,
+        object: Object<'_>,
+        cause: impl AsRef<str>,
+        remedy: impl AsRef<str>,
+    ) -> &mut Problem {
+        let entry = self.collected.entry((kind, object.id.to_owned()));
+        entry.or_insert_with(|| object.problem(kind, cause.as_ref(), remedy.as_ref()))
+    }
+
+    pub(super) fn mark_unknown(&mut self, kind: Kind, object_id: &str) {
+        self.unknown.insert((kind, object_id.to_owned()));
+    }
+
+    pub(super) fn add_unchecked(&mut self, sentence: &str) {
+        self.unchecked.push(one_line(sentence));
+    }
+
+    pub(super) fn add_pending(&mut self, sentence: &str) {
+        self.add_unchecked(sentence);
+        self.has_pending_checks = true;
+    }
+
+    pub(super) fn finish(mut self) -> Self {
+        self.unknown.retain(|key| !self.collected.contains_key(key));
+        let mut problems = Vec::from_iter(std::mem::take(&mut self.collected));
+        problems.sort_by(|((a_kind, _), a), ((b_kind, _), b)| (a_kind, &a.object).cmp(&(b_kind, &b.object)));
+        self.problems = problems.into_iter().map(|(_, problem)| problem).collect();
+        self
+    }
+}

@@ -1,0 +1,157 @@
+//! Tasks that have failed recently: crash loops, and kills for lack of memory.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools;
+use skep_common::duration::SECOND_NS;
+use skep_common::human::binary_size;
+
+use super::{Context, Evaluation, Kind, Object};
+use crate::model::{RestartCondition, Service, ServiceId, Task, TaskSlot, TaskSpec, TaskState};
+use crate::store::View;
+
+/// The time in which failures count towards a crash loop.
+const WINDOW_NS: i64 = 600 * SECOND_NS;
+/// A crash loop has ended when a task has run twice as long as any failed one, and this much longer.
+const RECOVERY_NS: i64 = 60 * SECOND_NS;
+/// A task that ends sooner has not done any work.
+pub(super) const SHORT_RUN_NS: i64 = 10 * SECOND_NS;
+/// With a longer restart delay, a service that exits with 0 is a timer.
+const TIMER_DELAY_NS: i64 = 30 * SECOND_NS;
+
+/// The failed tasks that this leader has seen, which the task history limit may have removed from the store.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FailureLog {
+    tasks: BTreeMap<ServiceId, BTreeMap<TaskSlot, Vec<Arc<Task>>>>,
+    /// Of the last view.
+    version: Option<u64>,
+}
+
+impl FailureLog {
+    /// Adds the tasks that have failed since the last view. A slot keeps as many as a crash loop needs, and its last OOM kill.
+    pub(super) fn record(&mut self, view: &View) {
+        let changes = self.version.replace(view.version()).and_then(|version| view.objects_changed_since(version));
+        let changed: Vec<&Arc<Task>> = match changes {
+            Some(changes) => changes.tasks.iter().filter_map(|id| view.tasks().get(id)).collect(),
+            None => view.tasks().values().collect(),
+        };
+        for task in changed.into_iter().filter(|task| has_failed(task)) {
+            let slot = self.tasks.entry(task.service_id.clone()).or_default().entry(task.task_slot()).or_default();
+            slot.retain(|other| other.id != task.id);
+            slot.push(task.clone());
+            slot.sort_by_key(|task| Reverse(task.made_at_version));
+            let last_oom = slot.iter().position(|task| is_oom_kill(task));
+            let limit = Kind::CrashLoop.threshold(view);
+            let kept =
+                slot.drain(..).enumerate().filter(|(index, _)| (*index as u64) < limit || Some(*index) == last_oom);
+            *slot = kept.map(|(_, task)| task).collect();
+        }
+    }
+
+    /// Forgets what no longer counts.
+    pub(super) fn expire(&mut self, view: &View, now_ns: i64) {
+        let limit_ns = WINDOW_NS.max(Kind::OutOfMemory.threshold_ns(view)).unsigned_abs();
+        self.tasks.retain(|id, slots| {
+            slots.retain(|_, tasks| {
+                tasks.retain(|task| task.applied_at_ns().abs_diff(now_ns) < limit_ns);
+                !tasks.is_empty()
+            });
+            !slots.is_empty() && view.services().contains_key(id)
+        });
+    }
+}
+
+/// Whether the task ended by its own fault. That includes a server that exits with 0 as soon as it starts.
+pub(super) fn has_failed(task: &Task) -> bool {
+    if task.state() != TaskState::Complete {
+        return task.has_exited() && !task.was_ended_by_platform();
+    }
+    let policy = task.spec.restart_policy();
+    task.job_iteration.is_none()
+        && policy.condition == RestartCondition::Any
+        && policy.backoff_after_failures(0) < TIMER_DELAY_NS
+        && run_time_ns(task) < SHORT_RUN_NS
+}
+
+fn is_oom_kill(task: &Task) -> bool {
+    task.status.container.as_ref().is_some_and(|container| container.oom_killed)
+}
+
+fn run_time_ns(task: &Task) -> i64 {
+    if task.status.running_at_ns == 0 { 0 } else { task.applied_at_ns().saturating_sub(task.status.running_at_ns) }
+}
+
+/// The failed tasks of one service by slot, oldest first.
+pub(super) struct Failures<'a>(BTreeMap<TaskSlot, Vec<&'a Task>>);
+
+impl<'a> Failures<'a> {
+    pub(super) fn new(context: Context<'a>, service: &Service, tasks: &[&'a Task]) -> Self {
+        let logged =
+            context.reports.failures.tasks.get(&service.id).into_iter().flat_map(|slots| slots.values().flatten());
+        let removed = logged.map(|task| &**task).filter(|task| !context.view.tasks().contains_key(&task.id));
+        let failed = tasks.iter().copied().filter(|task| has_failed(task)).chain(removed);
+        let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for task in failed.sorted_by_key(|task| task.creation_order_key()) {
+            slots.entry(task.task_slot()).or_default().push(task);
+        }
+        Self(slots)
+    }
+
+    /// The failed attempts to do what this task does, oldest first.
+    fn attempts(&self, task: &Task) -> impl DoubleEndedIterator<Item = &'a Task> {
+        let failed = self.0.get(&task.task_slot()).into_iter().flatten().copied();
+        failed.filter(|other| other.job_iteration == task.job_iteration && other.spec == task.spec)
+    }
+
+    pub(super) fn last_reason(&self, task: &Task) -> &'a str {
+        self.attempts(task).next_back().map_or("the task history no longer has the reason", Task::end_reason)
+    }
+
+    /// Describes the crash loop that a slot's current task is in, if it is in one.
+    pub(super) fn crash_loop(&self, context: Context<'_>, task: &Task) -> Option<String> {
+        if !task.is_desired_to_run() || task.has_completed() {
+            return None;
+        }
+        // A task inherits the count of failures when it is moved, or restarted after a reboot, however old they are.
+        let last = self.attempts(task).next_back()?;
+        let was_moved = task.not_before_ns == 0 && task.spec.restart_policy().backoff_after_failures(task.failures) > 0;
+        if was_moved || task.meta.created_at_ns.saturating_sub(last.applied_at_ns()) > WINDOW_NS {
+            return None;
+        }
+        let recent = self.attempts(task).filter(|it| context.age_ns(it.applied_at_ns()) < WINDOW_NS).collect_vec();
+        // The stored count also covers restart delays that are too long for the window.
+        let count = (recent.len() as u64).max(task.failures.into());
+        let longest_ns = recent.iter().map(|task| run_time_ns(task)).max().unwrap_or(0);
+        let has_recovered = task.state() == TaskState::Running
+            && context.age_ns(task.status.running_at_ns) >= longest_ns.saturating_mul(2).saturating_add(RECOVERY_NS);
+        (!has_recovered && count >= Kind::CrashLoop.threshold(context.view))
+            .then(|| format!("its tasks keep failing: {}", last.end_reason()))
+    }
+
+    pub(super) fn check_memory(&self, context: Context<'_>, service: &Service, found: &mut Evaluation) {
+        let limit = |spec: &TaskSpec| spec.resources.limits.memory_bytes;
+        let kills = self.0.values().flatten().filter(|task| {
+            is_oom_kill(task)
+                && limit(&task.spec) == limit(&service.spec.task)
+                && context.age_ns(task.applied_at_ns()) < Kind::OutOfMemory.threshold_ns(context.view)
+        });
+        let Some(task) = kills.max_by_key(|task| task.applied_at_ns()) else { return };
+        let (name, node) = (service.name(), context.view.node_name(&task.node_id));
+        #[allow(clippy::cast_precision_loss)]
+        let (cause, remedy) = match limit(&task.spec) {
+            0 => (
+                format!("a task was killed because {node} ran out of memory"),
+                format!(
+                    "see `skep node top`, and reserve memory with `skep service update --reserve-memory SIZE {name}`"
+                ),
+            ),
+            bytes => (
+                format!("a task on {node} ran out of memory, with a limit of {}", binary_size(bytes as f64)),
+                format!("make it use less, or run `skep service update --limit-memory SIZE {name}`"),
+            ),
+        };
+        found.add(Kind::OutOfMemory, Object::service(service), cause, remedy).since_ns = task.applied_at_ns();
+    }
+}

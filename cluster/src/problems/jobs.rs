@@ -1,0 +1,75 @@
+//! Problems of jobs, and of the runs of cron jobs.
+
+use super::services::{State, Subject, Summary};
+use super::{Evaluation, Kind, Object};
+use crate::api::ServiceOutcome;
+use crate::model::{PROGRESS_TIMEOUT_DEFAULT_NS, Task, TaskState};
+use crate::store::runs::list_job_runs;
+
+pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
+    let (service, object) = (subject.service, Object::service(subject.service));
+    let is_cron = service.spec.schedule.is_some();
+    let active = || subject.tasks.iter().copied().filter(|task| task.is_desired_to_run() && !task.has_completed());
+    let failure = if is_cron { check_runs(subject, found) } else { check_outcome(subject, found) };
+    // A job with a limit on its attempts has not failed before the last one.
+    let is_endless = |task: &&Task| task.spec.restart.is_none_or(|it| it.max_attempts == 0 || it.window_ns > 0);
+    let crash_loop = || active().filter(is_endless).find_map(|task| subject.failures.crash_loop(subject.context, task));
+    if let Some((cause, since_ns)) = failure.or_else(|| Some((crash_loop()?, 0))) {
+        let remedy = format!("{}; `skep service update --force {}` runs it again", subject.diagnosis(), service.name());
+        found.add(Kind::JobFailed, object, &cause, remedy).since_ns = since_ns;
+        return Summary::new(State::Failed, &cause);
+    }
+    let obstacle = match (active().next(), subject.verdict()) {
+        (Some(_), _) => active().find_map(|task| subject.obstacle(task)),
+        (None, _) if is_cron => return Summary::new(State::Scheduled, ""),
+        (None, (ServiceOutcome::Converged, _)) => return Summary::new(State::Completed, ""),
+        (None, (ServiceOutcome::Stalled, cause)) => Some(cause.to_owned()),
+        (None, _) => subject.missing_tasks_cause(last_change_ns(subject)),
+    };
+    if let Some(cause) = &obstacle {
+        found.add(Kind::JobWaiting, object, cause, format!("see `skep service ps --no-trunc {}`", service.name()));
+    }
+    let state = if active().any(Task::is_running_as_desired) { State::Running } else { State::Starting };
+    Summary::new(state, &obstacle.unwrap_or_default())
+}
+
+fn last_change_ns(subject: &Subject<'_>) -> i64 {
+    subject.tasks.iter().map(|task| task.applied_at_ns()).max().unwrap_or(0)
+}
+
+/// Why and when a job without a schedule has failed.
+fn check_outcome(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, i64)> {
+    let (outcome, cause) = subject.verdict();
+    if outcome != ServiceOutcome::Converged {
+        found.mark_unknown(Kind::JobFailed, &subject.service.id);
+    }
+    (outcome == ServiceOutcome::Failed).then(|| (cause.to_owned(), last_change_ns(subject)))
+}
+
+/// Reports a skipped run. Returns why and when the last run with a result has failed.
+fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, i64)> {
+    let (context, object) = (subject.context, Object::service(subject.service));
+    let runs = list_job_runs(context.view, subject.service);
+    let remedy = || format!("see `skep service ps --no-trunc {}`, and check its schedule", subject.service.name());
+    let due_ns = subject.service.job_status.map_or(0, |status| status.next_execution_ns);
+    if due_ns != 0 && context.now_ns.saturating_sub(due_ns) > PROGRESS_TIMEOUT_DEFAULT_NS {
+        found.add(Kind::JobMissed, object, "the leader has not started a run that is due", remedy()).since_ns = due_ns;
+    }
+    match runs.iter().find(|run| run.state() != TaskState::Running) {
+        Some(run) if run.state() == TaskState::Missed => {
+            found.add(Kind::JobMissed, object, format!("a run was skipped: {}", run.err), remedy()).since_ns =
+                run.started_ns;
+        }
+        Some(_) => {}
+        None => found.mark_unknown(Kind::JobMissed, object.id),
+    }
+    let Some(last) = runs.iter().find(|run| matches!(run.state(), TaskState::Complete | TaskState::Failed)) else {
+        found.mark_unknown(Kind::JobFailed, object.id);
+        return None;
+    };
+    // The run has no error if its task was rejected.
+    let tasks = subject.tasks.iter().filter(|task| task.job_iteration == last.iteration);
+    let mut errors = std::iter::once(&last.err).chain(tasks.map(|task| &task.status.err));
+    let error = errors.find(|error| !error.is_empty()).map_or("its task gave no reason", String::as_str);
+    (last.state() == TaskState::Failed).then(|| (format!("the last run failed: {error}"), last.ended_ns))
+}

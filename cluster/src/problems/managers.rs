@@ -1,0 +1,62 @@
+//! Problems of the managers: the quorum, and members that take no part in it.
+
+use super::{Context, Evaluation, Kind, Object, list_names};
+use crate::api::Problem;
+
+/// What the leader knows about a voter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ManagerReport {
+    Working,
+    /// It has not had the time to answer this leader.
+    Pending,
+    Unreachable,
+    /// With the reason.
+    CannotWrite(String),
+}
+
+/// The problem to show when no leader answers, given the error that says so.
+pub fn no_leader(error: &str) -> Problem {
+    let remedy = "start the other managers, or restore the network between them; `skep info` on each shows its state";
+    Object::swarm().problem(Kind::Quorum, error, remedy)
+}
+
+pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+    let (view, managers) = (context.view, &context.reports.managers);
+    let mut failed = Vec::new();
+    for (id, report) in managers {
+        let name = view.node_name(id);
+        let (cause, remedy) = match report {
+            ManagerReport::Working => continue,
+            ManagerReport::Pending => {
+                found.mark_unknown(Kind::ManagerFailed, id);
+                found.mark_unknown(Kind::Quorum, Object::swarm().id);
+                found.add_pending(&format!("manager {name} has not answered the new leader yet"));
+                continue;
+            }
+            ManagerReport::Unreachable => (
+                "the leader cannot reach this manager".to_owned(),
+                format!("run `skep info` and `skep swarm check` on {name}"),
+            ),
+            ManagerReport::CannotWrite(reason) => {
+                (format!("it cannot store the swarm's state: {reason}"), format!("check the disk of {name}"))
+            }
+        };
+        failed.push(name);
+        if let Some(node) = view.node(id).filter(|node| !node.is_down()) {
+            found.add(Kind::ManagerFailed, Object::node(node), cause, remedy);
+        } else {
+            found.mark_unknown(Kind::ManagerFailed, id);
+        }
+    }
+    let (working, majority) = (managers.len() - failed.len(), managers.len() / 2 + 1);
+    if !failed.is_empty() && working <= majority {
+        let effect =
+            if working < majority { "the swarm cannot be changed" } else { "one more failure loses the quorum" };
+        let cause = format!("only {working} of {} managers work, so {effect}", managers.len());
+        let remedy = format!(
+            "bring back {}; replace a manager that is gone for good with `skep node demote` and `skep node promote`",
+            list_names(failed)
+        );
+        found.add(Kind::Quorum, Object::swarm(), cause, remedy);
+    }
+}

@@ -1,0 +1,110 @@
+//! Decides what is wrong with the swarm. `skep status`, the dashboard, `skep ui`, the metrics and the alerts show this one list.
+//!
+//! `evaluate` is a pure function of the store, the reports in the leader's memory and the time. `Monitor` gathers those reports.
+//! `docs/reference/problems.md` says when each kind begins and ends.
+
+mod backups;
+mod certificates;
+mod evaluation;
+mod failures;
+mod jobs;
+mod kind;
+mod managers;
+mod monitor;
+mod nodes;
+mod probes;
+mod replicas;
+mod routes;
+mod services;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod updates;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_common::duration::SECOND_NS;
+use skep_routes::Resolved;
+
+pub(crate) use self::evaluation::Evaluation;
+use self::evaluation::Object;
+pub use self::kind::{Kind, Unit};
+pub use self::managers::no_leader;
+pub(crate) use self::monitor::Monitor;
+use crate::model::{NodeId, ServiceId};
+use crate::node_reports::NodeReport;
+use crate::store::View;
+
+/// What the leader knows besides the store.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Reports {
+    pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
+    /// The voters of Raft.
+    pub managers: BTreeMap<NodeId, managers::ManagerReport>,
+    /// The routes of the view.
+    pub routes: Arc<Resolved>,
+    pub probes: BTreeMap<ServiceId, Arc<probes::Probe>>,
+    pub failures: failures::FailureLog,
+}
+
+/// The inputs of one evaluation.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    view: &'a View,
+    reports: &'a Reports,
+    now_ns: i64,
+}
+
+impl Context<'_> {
+    /// The time since `time_ns`. A time in the future comes from a wrong clock, and is not waited for.
+    fn age_ns(self, time_ns: i64) -> i64 {
+        self.now_ns.saturating_sub(time_ns).saturating_abs()
+    }
+}
+
+/// Lists the swarm's problems. `since_ns` is 0 where the inputs do not say when a problem began.
+pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluation {
+    let (context, mut found) = (Context { view, reports, now_ns }, Evaluation::default());
+    managers::check(context, &mut found);
+    nodes::check(context, &mut found);
+    services::check(context, &mut found);
+    updates::check_releases(context, &mut found);
+    backups::check(context, &mut found);
+    // It uses the states of the services.
+    routes::check(context, &mut found);
+    certificates::check(context, &mut found);
+    check_alert_targets(context, &mut found);
+    found.finish()
+}
+
+fn check_alert_targets(context: Context<'_>, found: &mut Evaluation) {
+    for target in context.view.alert_targets() {
+        let (name, object) = (&target.name, Object::new("alert-target", &target.id, &target.name));
+        if target.is_paused {
+            let cause = "it is paused, because this swarm was restored or recovered and may be a copy";
+            let remedy = format!("if the original is gone, run `skep alert target resume {name}`");
+            found.add(Kind::AlertTarget, object, cause, remedy);
+        } else if !target.error.is_empty() {
+            let remedy = format!("check the receiver and the URL in its secret, then run `skep alert test {name}`");
+            found.add(Kind::AlertTarget, object, &target.error, remedy);
+        }
+    }
+}
+
+/// A rounded duration, such as "3 minutes".
+fn describe_duration(duration_ns: i64) -> String {
+    skep_common::human::duration(duration_ns.saturating_abs() / SECOND_NS).to_lowercase()
+}
+
+/// The first few names, and the number of the others.
+fn list_names<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    const NAMES_MAX: usize = 5;
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    names.dedup();
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, others)) if !others.is_empty() => format!("{} and {} more", first.join(", "), others.len()),
+        _ => names.join(", "),
+    }
+}

@@ -1,0 +1,184 @@
+//! Gathers the inputs of an evaluation on the leader, and remembers when each problem began. It writes nothing to the store.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use tokio_util::sync::CancellationToken;
+
+use super::managers::ManagerReport;
+use super::probes::Probe;
+use super::{Evaluation, Reports, evaluate};
+use crate::api::Problem;
+use crate::env::AgentEnv;
+use crate::logs::LogBroker;
+use crate::model::{NodeId, Service};
+use crate::node_reports::NodeReports;
+use crate::raft::RaftNode;
+use crate::releases::probe::needs_probe;
+use crate::routes::RouteResolver;
+use crate::store::{Store, View};
+use crate::timing::Timing;
+
+/// The precision of a problem's start if nobody asks for the list.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// How many services are probed at once.
+const PROBE_PARALLELISM: usize = 8;
+
+/// One for each term of a leader. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Monitor {
+    store: Arc<dyn Store>,
+    /// Absent where the store is not replicated (under test).
+    raft: Option<Arc<RaftNode>>,
+    env: AgentEnv,
+    timing: Timing,
+    nodes: NodeReports,
+    started: Instant,
+    /// The probes and failures. Held only briefly.
+    gathered: Arc<Mutex<Reports>>,
+    /// Held during an evaluation.
+    history: Arc<Mutex<History>>,
+}
+
+#[derive(Default)]
+struct History {
+    routes: RouteResolver,
+    /// The problems that have not ended, by kind and object ID.
+    open: BTreeMap<(String, String), Problem>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Monitor {
+    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, timing: Timing, nodes: NodeReports) -> Self {
+        let started = env.clock.instant();
+        Self { store, raft: None, env, timing, nodes, started, gathered: Arc::default(), history: Arc::default() }
+    }
+
+    pub(crate) fn with_raft(self, raft: Arc<RaftNode>) -> Self {
+        Self { raft: Some(raft), ..self }
+    }
+
+    pub(crate) fn node_reports(&self) -> &NodeReports {
+        &self.nodes
+    }
+
+    /// Lists the problems. It takes time in proportion to the swarm's size.
+    pub(crate) fn evaluate(&self) -> Evaluation {
+        let mut history = lock(&self.history);
+        let (view, now_ns) = (self.store.view(), self.env.clock.now_ns());
+        let mut reports = lock(&self.gathered).clone();
+        reports.nodes = self.nodes.snapshot();
+        reports.managers = self.manager_reports(&view);
+        reports.routes = history.routes.resolve(&view);
+        let mut evaluation = evaluate(&view, &reports, now_ns);
+        let mut earlier = std::mem::take(&mut history.open);
+        for problem in &mut evaluation.problems {
+            let key = (problem.kind.clone(), problem.object_id.clone());
+            let seen_ns = earlier.remove(&key).map(|it| it.since_ns);
+            let times = [Some(problem.since_ns), seen_ns, view.problem_opened_ns(problem)];
+            problem.since_ns = times.into_iter().flatten().filter(|time_ns| *time_ns > 0).fold(now_ns, i64::min);
+            problem.is_silenced = view.is_silenced(problem, now_ns);
+            history.open.insert(key, problem.clone());
+        }
+        history.open.extend(earlier.into_iter().filter(|(_, problem)| evaluation.is_unknown(problem)));
+        evaluation
+    }
+
+    fn manager_reports(&self, view: &View) -> BTreeMap<NodeId, ManagerReport> {
+        let Some(raft) = &self.raft else { return BTreeMap::new() };
+        let is_new =
+            self.env.clock.instant().saturating_duration_since(self.started) < self.timing.quorum_loss_timeout();
+        let voters = raft.members().into_iter().filter(|member| member.voter);
+        let reports = voters.map(|member| {
+            let error = match member.raft_id == raft.id() {
+                true => raft.storage_error(),
+                false => {
+                    view.node(&member.node_id).and_then(|node| Some(node.manager_status.as_ref()?.trouble.clone()))
+                }
+            };
+            let report = match (raft.is_member_reachable(member.raft_id), error.filter(|error| !error.is_empty())) {
+                (_, Some(error)) => ManagerReport::CannotWrite(error),
+                (true, None) => ManagerReport::Working,
+                (false, None) if is_new => ManagerReport::Pending,
+                (false, None) => ManagerReport::Unreachable,
+            };
+            (member.node_id.into(), report)
+        });
+        reports.collect()
+    }
+
+    /// Gathers failures and probes until the term ends.
+    pub(crate) async fn run(self, broker: LogBroker, stop: CancellationToken) {
+        // Cancel safe: all state is in memory, and ends with the term.
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = self.record_failures() => {}
+            () = self.probe_routes(&broker) => {}
+            () = self.evaluate_periodically() => {}
+        }
+    }
+
+    async fn record_failures(&self) {
+        let mut views = self.store.watch();
+        loop {
+            let view = views.borrow_and_update().clone();
+            lock(&self.gathered).failures.record(&view);
+            drop(view);
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn evaluate_periodically(&self) {
+        loop {
+            self.env.clock.sleep(IDLE_INTERVAL).await;
+            lock(&self.gathered).failures.expire(&self.store.view(), self.env.clock.now_ns());
+            let monitor = self.clone();
+            if let Err(error) = self.env.run_blocking(move || drop(monitor.evaluate())).await {
+                tracing::warn!(%error, "cannot list the swarm's problems");
+            }
+        }
+    }
+
+    async fn probe_routes(&self, broker: &LogBroker) {
+        let mut views = self.store.watch();
+        loop {
+            views.mark_unchanged();
+            let is_settled = self.probe_due_services(broker).await;
+            self.env.clock.sleep(PROBE_PAUSE).await;
+            if is_settled && views.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether all services had passed already.
+    async fn probe_due_services(&self, broker: &LogBroker) -> bool {
+        let (view, now) = (self.store.view(), self.env.clock.instant());
+        let mut probes = lock(&self.gathered).probes.clone();
+        probes.retain(|id, probe| view.services().get(id).is_some_and(|service| probe.is_current(&view, service)));
+        lock(&self.gathered).probes.clone_from(&probes);
+        if view.enabled_proxy().is_none() {
+            return true;
+        }
+        let routed = view.services().values().filter(|service| needs_probe(&view, service));
+        let due = routed.filter(|service| probes.get(&service.id).is_none_or(|probe| probe.is_due(now)));
+        let runs: Vec<_> = due.map(|service| self.probe_service(broker, &view, service)).collect();
+        let count = stream::iter(runs).buffer_unordered(PROBE_PARALLELISM).count().await;
+        count == 0 && probes.values().all(|probe| probe.has_passed())
+    }
+
+    async fn probe_service(&self, broker: &LogBroker, view: &View, service: &Service) {
+        if let Some(probe) = Box::pin(Probe::run(broker, self.env.clock.as_ref(), view, service)).await {
+            lock(&self.gathered).probes.insert(service.id.clone(), Arc::new(probe));
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Problems of nodes: their sessions, networks, tunnels, disks, clocks and agents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools;
+use skep_common::duration::nanoseconds;
+use skep_common::human;
+
+use super::{Context, Evaluation, Kind, Object, describe_duration, list_names};
+use crate::api::{FilesystemUsage, NodeHealth};
+use crate::ca::longest_certificate_validity;
+use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeAvailability, NodeState};
+
+/// The kinds that only a node's report can end.
+const REPORTED_KINDS: [Kind; 7] = [
+    Kind::NodeNetwork,
+    Kind::Tunnel,
+    Kind::Disk,
+    Kind::Clock,
+    Kind::LoopStalled,
+    Kind::FeatureFailed,
+    Kind::NodeCertificate,
+];
+
+impl<'a> Context<'a> {
+    /// The nodes that have joined, and have not left.
+    pub(super) fn members(self) -> impl Iterator<Item = &'a Node> {
+        self.view.nodes().values().map(|node| &**node).filter(|node| node.has_registered() && !node.has_left())
+    }
+
+    /// The nodes that are up and have reported their health.
+    pub(super) fn reporting_nodes(self) -> impl Iterator<Item = (&'a Node, &'a NodeHealth)> {
+        let up = self.members().filter(|node| !node.is_down());
+        up.filter_map(move |node| Some((node, self.reports.nodes.get(&node.id)?.health.as_ref()?)))
+    }
+
+    /// Whether a node that may be up has sent this leader no heartbeat yet.
+    pub(super) fn awaits_reports(self) -> bool {
+        self.members().any(|node| !node.is_down() && !self.reports.nodes.contains_key(&node.id))
+    }
+
+    /// The node's ID if it has the problem `node-down`; empty otherwise.
+    pub(super) fn down_node(self, id: &str) -> &'a str {
+        let is_missed = |node: &&Node| node.is_down() && node.spec.availability != NodeAvailability::Drain;
+        self.view.node(id).filter(is_missed).filter(|node| !node.has_left()).map_or("", |node| &node.id)
+    }
+}
+
+pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+    let (mut silent, mut outdated) = (Vec::new(), Vec::new());
+    for node in context.members() {
+        let report = context.reports.nodes.get(&node.id).filter(|_| !node.is_down());
+        let health = report.and_then(|report| report.health.as_ref());
+        match health {
+            Some(health) => check_agent(node, health, found),
+            None => REPORTED_KINDS.iter().for_each(|kind| found.mark_unknown(*kind, &node.id)),
+        }
+        if node.is_down() {
+            check_down_node(context, node, found);
+            continue;
+        }
+        if report.is_none() || node.status.state != NodeState::Ready {
+            found.mark_unknown(Kind::NodeDown, &node.id);
+            silent.push(node.hostname());
+        } else if health.is_none() {
+            outdated.push(node.hostname());
+        }
+        check_networks(context, node, health, found);
+        check_disks(context, node, health, found);
+    }
+    if !silent.is_empty() {
+        found.add_pending(&format!("the leader has no report from {} yet", list_names(silent)));
+    }
+    if !outdated.is_empty() {
+        let names = list_names(outdated);
+        found.add_unchecked(&format!(
+            "the release of skep on {names} does not report its health: see `skep swarm upgrade`"
+        ));
+    }
+    check_tunnels(context, found);
+    check_clocks(context, found);
+}
+
+fn check_down_node(context: Context<'_>, node: &Node, found: &mut Evaluation) {
+    if context.down_node(&node.id).is_empty() {
+        return;
+    }
+    let (name, id) = (node.hostname(), &node.id);
+    let cause = ["the node does not answer", &node.status.message].iter().filter(|it| !it.is_empty()).join(": ");
+    let validity_ns = context.view.cluster().map_or(i64::MAX, |it| nanoseconds(longest_certificate_validity(it)));
+    let is_expired = node.status.since_ns != 0 && context.now_ns.saturating_sub(node.status.since_ns) > validity_ns;
+    let remedy = match context.view.find_rejoined_node(id) {
+        Some(_) => format!("if it is the {name} that has joined since, remove this entry with `skep node rm {id}`"),
+        None if is_expired && node.manager_status.is_none() => format!(
+            "its certificate has expired, so it must leave and join again; if it is lost for good, run `skep node rm {id}`"
+        ),
+        None => format!(
+            "check the host and its network, and run `skep system check` there; if it is off on purpose, run `skep node \
+             update --availability drain {id}`"
+        ),
+    };
+    found.add(Kind::NodeDown, Object::node(node), cause, remedy).since_ns = node.status.since_ns;
+}
+
+fn check_agent(node: &Node, health: &NodeHealth, found: &mut Evaluation) {
+    let describe =
+        |parts: &BTreeMap<String, String>| parts.iter().map(|(name, why)| format!("{name}: {why}")).join("; ");
+    let name = node.hostname();
+    if !health.stalled_loops.is_empty() {
+        let remedy = format!("run `skep system dump` on {name} for a bug report, then restart its agent");
+        found.add(Kind::LoopStalled, Object::node(node), describe(&health.stalled_loops), remedy);
+    }
+    if !health.failed_features.is_empty() {
+        let remedy = format!("remove the cause on {name}, or change the agent's settings and restart it");
+        found.add(Kind::FeatureFailed, Object::node(node), describe(&health.failed_features), remedy);
+    }
+}
+
+fn check_networks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, found: &mut Evaluation) {
+    let failures = node.network_report.iter().flat_map(|report| &report.failures).filter_map(|(id, reason)| {
+        let network = context.view.networks().get(id.as_str()).filter(|network| !network.pending_delete)?;
+        Some(format!("network {}: {reason}", network.spec.annotations.name))
+    });
+    let error = health.map(|health| health.network_error.clone()).filter(|error| !error.is_empty());
+    let error = error.or_else(|| node.unready_reason().filter(|_| node.has_network_error()).map(str::to_owned));
+    let cause = error.into_iter().chain(failures).join("; ");
+    if !cause.is_empty() {
+        found.add(
+            Kind::NodeNetwork,
+            Object::node(node),
+            cause,
+            format!("run `skep network doctor` on {}", node.hostname()),
+        );
+    }
+}
+
+fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, found: &mut Evaluation) {
+    let limit = Kind::Disk.threshold(context.view);
+    let disks = health.map_or(&[][..], |health| &health.disks);
+    if disks.is_empty() {
+        found.mark_unknown(Kind::Disk, &node.id);
+    }
+    let refusal =
+        (node.has_disk_error() && !node.has_network_error()).then(|| format!("the node {}", node.status.message));
+    let cause = disks.iter().filter_map(|disk| describe_disk(disk, limit)).chain(refusal).join("; ");
+    if !cause.is_empty() {
+        let remedy =
+            format!("check or enlarge the disk of {}; `skep system df` there shows what uses it", node.hostname());
+        found.add(Kind::Disk, Object::node(node), cause, remedy);
+    }
+}
+
+fn describe_disk(disk: &FilesystemUsage, limit_percent: u64) -> Option<String> {
+    let percent_over_limit = |used: u64, available: u64| {
+        let percent = (u128::from(used) * 100).checked_div(u128::from(used) + u128::from(available))?;
+        (percent >= u128::from(limit_percent)).then_some(percent)
+    };
+    let path = &disk.path;
+    if !disk.error.is_empty() {
+        return Some(format!("cannot measure {path}: {}", disk.error));
+    }
+    if let Some(percent) = percent_over_limit(disk.used_bytes, disk.available_bytes) {
+        #[allow(clippy::cast_precision_loss)]
+        return Some(format!("{path} is {percent}% full, with {} left", human::size(disk.available_bytes as f64, 3)));
+    }
+    percent_over_limit(disk.used_inodes, disk.available_inodes)
+        .map(|percent| format!("{path} uses {percent}% of its inodes"))
+}
+
+/// A dead tunnel is the problem of the end that has more of them, or else of the node that joined later.
+fn check_tunnels(context: Context<'_>, found: &mut Evaluation) {
+    let view = context.view;
+    let mut peers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    let mut is_incomplete = context.awaits_reports();
+    for (node, health) in context.reporting_nodes() {
+        is_incomplete |= health.tunnels_incomplete;
+        for peer in health.dead_tunnels.iter().filter(|id| view.node(id).is_some_and(|peer| !peer.is_down())) {
+            peers.entry(&node.id).or_default().insert(peer);
+            peers.entry(peer).or_default().insert(&node.id);
+        }
+    }
+    if is_incomplete {
+        context.members().for_each(|node| found.mark_unknown(Kind::Tunnel, &node.id));
+    }
+    let port = view.cluster().map(|it| it.data_path_port).filter(|port| *port != 0).unwrap_or(DATA_PATH_PORT_DEFAULT);
+    let rank = |id: &str| (peers.get(id).map(BTreeSet::len), view.node(id).map(|it| (it.meta.created_at_ns, &it.id)));
+    for (id, others) in &peers {
+        let Some(node) = view.node(id).filter(|_| others.iter().any(|other| rank(other) < rank(id))) else {
+            found.mark_unknown(Kind::Tunnel, id);
+            continue;
+        };
+        let others = list_names(others.iter().map(|id| view.node_name(id)));
+        let cause = format!("no overlay traffic passes between {} and {others}", node.hostname());
+        let remedy = format!(
+            "open {port}/udp between them, and check with `skep network doctor`; a node behind NAT must join with its \
+             outer address as --advertise-addr"
+        );
+        found.add(Kind::Tunnel, Object::node(node), cause, remedy);
+    }
+}
+
+/// Compares each clock with the median, so that the leader's own can be the wrong one. The leader wins a tie.
+fn check_clocks(context: Context<'_>, found: &mut Evaluation) {
+    let offset = |node: &Node| context.reports.nodes.get(&node.id).map_or(0, |report| report.clock_offset_ns);
+    let offsets = context.reporting_nodes().map(|(node, _)| offset(node)).sorted().collect_vec();
+    let middle = [offsets.len().saturating_sub(1) / 2, offsets.len() / 2].map(|index| offsets.get(index));
+    let Some(&median) = middle.into_iter().flatten().min_by_key(|offset| offset.unsigned_abs()) else { return };
+    let (limit_ns, is_incomplete) = (Kind::Clock.threshold_ns(context.view), context.awaits_reports());
+    for (node, _) in context.reporting_nodes() {
+        let ahead_ns = offset(node).saturating_sub(median);
+        if ahead_ns.saturating_abs() >= limit_ns {
+            let direction = if ahead_ns > 0 { "ahead of" } else { "behind" };
+            let cause = format!("its clock is {} {direction} the other nodes", describe_duration(ahead_ns));
+            let remedy = format!("compare the clocks, and turn on NTP on {} and the others", node.hostname());
+            found.add(Kind::Clock, Object::node(node), cause, remedy);
+        } else if is_incomplete {
+            found.mark_unknown(Kind::Clock, &node.id);
+        }
+    }
+}

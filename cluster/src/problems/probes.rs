@@ -1,0 +1,58 @@
+//! Connects to the ports of routes, so that a wrong port is found before any client asks for it.
+//!
+//! A service is probed until it accepts, and again when its ports or its oldest task change. The proxies report later refusals.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use skep_common::duration::SECOND_NS;
+
+use crate::env::Clock;
+use crate::logs::LogBroker;
+use crate::model::{RoutePort, Service, Task, TaskId};
+use crate::releases::probe::{Answer, probe_ports};
+use crate::store::View;
+
+/// How long a new task has to open its port.
+const LISTEN_NS: i64 = 5 * SECOND_NS;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The last probe of a service.
+#[derive(Debug)]
+pub(crate) struct Probe {
+    pub(super) task: TaskId,
+    pub(super) ports: Vec<RoutePort>,
+    /// By port.
+    pub(super) answers: BTreeMap<u32, Answer>,
+    pub(super) time: Instant,
+}
+
+impl Probe {
+    /// `None` if no task runs, or if the tasks are too new for their refusal to count.
+    pub(super) async fn run(broker: &LogBroker, clock: &dyn Clock, view: &View, service: &Service) -> Option<Self> {
+        let task = oldest_task(view, service)?;
+        let changed_ns = task.status.running_at_ns.max(service.meta.updated_at_ns);
+        let is_new = clock.now_ns().abs_diff(changed_ns) < LISTEN_NS.unsigned_abs();
+        let answers = probe_ports(broker, clock, view, service).await;
+        let probe =
+            Self { task: task.id.clone(), ports: service.route_ports().to_vec(), answers, time: clock.instant() };
+        (probe.has_passed() || !is_new).then_some(probe)
+    }
+
+    pub(super) fn is_current(&self, view: &View, service: &Service) -> bool {
+        self.ports == service.route_ports() && view.tasks().get(&self.task).is_some_and(|it| it.is_running_as_desired())
+    }
+
+    pub(super) fn has_passed(&self) -> bool {
+        self.answers.values().all(|answer| *answer == Answer::Accepted)
+    }
+
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        !self.has_passed() && now.saturating_duration_since(self.time) >= RETRY_INTERVAL
+    }
+}
+
+fn oldest_task<'a>(view: &'a View, service: &Service) -> Option<&'a Task> {
+    let running = view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired());
+    running.min_by_key(|task| task.status.running_at_ns)
+}

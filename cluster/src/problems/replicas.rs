@@ -1,0 +1,178 @@
+//! Whether the replicas of a replicated or global service run. One that is being started, replaced or moved is no problem.
+
+use std::collections::BTreeMap;
+
+use super::failures::{SHORT_RUN_NS, has_failed};
+use super::services::{State, Subject, Summary};
+use super::{Evaluation, Kind, Object};
+use crate::model::{Mode, Node, NodeAvailability, Service, Task, TaskSlot, TaskState, UpdateState};
+use crate::orchestrator::restart::restart_policy_allows_restart;
+
+enum Replica<'a> {
+    Running,
+    Starting,
+    /// It has exited with 0, and its restart policy leaves it at that.
+    Finished,
+    Broken(Fault<'a>),
+}
+
+struct Fault<'a> {
+    cause: String,
+    since_ns: i64,
+    /// The ID of the node that explains it by being down, or empty.
+    node: &'a str,
+}
+
+#[derive(Default)]
+struct Tally<'a> {
+    total: u64,
+    running: u64,
+    starting: u64,
+    faults: Vec<Fault<'a>>,
+}
+
+impl<'a> Tally<'a> {
+    fn add(&mut self, replica: Replica<'a>, count: u64) {
+        self.total += count;
+        match replica {
+            Replica::Running => self.running += count,
+            Replica::Starting => self.starting += count,
+            Replica::Finished => {}
+            Replica::Broken(fault) => self.faults.push(fault),
+        }
+    }
+}
+
+pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
+    let (service, object) = (subject.service, Object::service(subject.service));
+    if let Some(cause) = subject.tasks.iter().find_map(|task| subject.failures.crash_loop(subject.context, task)) {
+        found.add(Kind::CrashLoop, object, cause, subject.diagnosis());
+    }
+    if let Some(task) =
+        subject.tasks.iter().find(|task| task.is_running_as_desired() && !task.volume_warning.is_empty())
+    {
+        let remedy = format!(
+            "see `skep volume ls --all-nodes`; if the earlier data is not needed, run `skep service update --force {}`",
+            service.name()
+        );
+        found.add(Kind::VolumeData, object, &task.volume_warning, remedy).since_ns = task.status.running_at_ns;
+    }
+    let Tally { total, running, starting, faults } = count_replicas(subject);
+    // A problem ends when the tasks run, not when a new attempt begins.
+    if starting > 0 || !faults.is_empty() {
+        found.mark_unknown(Kind::ServiceDegraded, object.id);
+        if running == 0 {
+            found.mark_unknown(Kind::ServiceDown, object.id);
+            found.mark_unknown(Kind::CrashLoop, object.id);
+        }
+    }
+    // A node covers the problem only if no replica has a fault of its own.
+    if let Some(fault) = faults.iter().min_by_key(|fault| (!fault.node.is_empty(), fault.since_ns)) {
+        let times = faults.iter().map(|fault| fault.since_ns);
+        let (kind, state, since_ns) = match running {
+            0 => (Kind::ServiceDown, State::Down, times.max()),
+            _ => (Kind::ServiceDegraded, State::Degraded, times.min()),
+        };
+        let cause = format!("{running} of {total} tasks running: {}", fault.cause);
+        let problem = found.add(kind, object, cause, subject.diagnosis());
+        (problem.since_ns, problem.caused_by_node) = (since_ns.unwrap_or(0), fault.node.to_owned());
+        return Summary::new(state, &fault.cause);
+    }
+    match service.update_status.as_ref() {
+        Some(status) if service.phase().is_active() || status.state == UpdateState::Canary => {
+            Summary::new(State::Updating, &status.message)
+        }
+        _ if starting > 0 => Summary::new(State::Starting, subject.verdict().1),
+        _ if running > 0 => Summary::new(State::Running, ""),
+        _ if total > 0 => Summary::new(State::Completed, ""),
+        _ => Summary::new(State::Stopped, ""),
+    }
+}
+
+fn count_replicas<'a>(subject: &Subject<'a>) -> Tally<'a> {
+    let service = subject.context.view.admitted_service(subject.service);
+    let mut slots: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+    for task in &subject.tasks {
+        slots.entry(task.task_slot()).or_default().push(task);
+    }
+    let Mode::Replicated(replicas) = service.spec.mode else { return count_global_replicas(subject, &service, &slots) };
+    let (desired, mut tally) = (service.effective_replicas(replicas), Tally::default());
+    for tasks in slots.values().filter(|_| desired > 0) {
+        tally.add(judge_slot(subject, tasks, 0), 1);
+    }
+    if tally.total < desired {
+        tally.add(judge_slot(subject, &[], 0), desired - tally.total);
+    }
+    tally
+}
+
+fn count_global_replicas<'a>(
+    subject: &Subject<'a>,
+    service: &Service,
+    slots: &BTreeMap<TaskSlot, Vec<&'a Task>>,
+) -> Tally<'a> {
+    let meets_constraints = service.spec.task.constraint_filter();
+    let nodes: Vec<&Node> = subject.context.members().filter(|node| meets_constraints(node)).collect();
+    let mut tally = Tally::default();
+    for node in nodes.iter().filter(|node| node.may_keep_tasks()) {
+        let tasks = slots.get(&TaskSlot::Node(node.id.clone())).map_or(&[][..], Vec::as_slice);
+        if node.may_take_tasks() || tasks.iter().any(|task| task.is_desired_to_run() || has_failed(task)) {
+            tally.add(judge_slot(subject, tasks, node.meta.updated_at_ns), 1);
+        }
+    }
+    let active = nodes.iter().find(|node| node.spec.availability == NodeAvailability::Active);
+    if tally.total == 0 && (nodes.is_empty() || active.is_some()) {
+        let cause = "no node that can take tasks meets its constraints".to_owned();
+        let node = active.map_or("", |node| subject.context.down_node(&node.id));
+        tally.add(Replica::Broken(Fault { cause, since_ns: 0, node }), 0);
+    }
+    tally
+}
+
+/// Judges the tasks of a slot that has needed one since `needed_ns`, or since the service's last change.
+fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> Replica<'a> {
+    let (context, view) = (subject.context, subject.context.view);
+    let is_lost = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
+    // A task that keeps failing is running for a moment each time.
+    let is_stable = |task: &Task| task.failures < 2 || context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS;
+    if tasks.iter().any(|task| task.is_running_as_desired() && !is_lost(task) && is_stable(task)) {
+        return Replica::Running;
+    }
+    let missing = |since_ns| match subject.missing_tasks_cause(since_ns) {
+        Some(cause) => Replica::Broken(Fault { cause, since_ns: 0, node: "" }),
+        None => Replica::Starting,
+    };
+    let Some(task) = tasks.iter().copied().max_by_key(|task| (task.is_desired_to_run(), task.creation_order_key()))
+    else {
+        return missing(needed_ns);
+    };
+    let previous = tasks.iter().copied().filter(|it| it.id != task.id).max_by_key(|it| it.creation_order_key());
+    let lost = [Some(task), previous].into_iter().flatten().find(|task| is_lost(task) && !task.has_exited());
+    let home = subject.service.node_holding_slot_volumes(task.slot).or(lost.map(|task| task.node_id.as_str()));
+    let node = home.map_or("", |id| context.down_node(id));
+    let broken = |cause, node| Replica::Broken(Fault { cause, since_ns: task.applied_at_ns(), node });
+    if !task.is_desired_to_run() {
+        let is_final = !restart_policy_allows_restart(task) && (task.slot > 0 || task.has_exited());
+        return match task.state() {
+            TaskState::Complete if is_final && !has_failed(task) => Replica::Finished,
+            _ if is_final => broken(format!("its restart policy does not replace a task: {}", task.end_reason()), node),
+            _ if view.node_of(task).is_some_and(|node| !node.may_take_tasks()) => Replica::Finished,
+            _ => missing(needed_ns.max(task.meta.updated_at_ns)),
+        };
+    }
+    if let Some(cause) = subject.obstacle(task) {
+        return broken(cause, node);
+    }
+    // A task that was moved inherits the count of failures, but has no restart delay.
+    let is_retry =
+        previous.map_or(task.failures > 0 && task.not_before_ns != 0, |it| has_failed(it) && it.spec == task.spec);
+    if has_failed(task) || is_retry {
+        return broken(subject.failures.last_reason(task).to_owned(), "");
+    }
+    match task.waits_out.as_str() {
+        _ if task.state() == TaskState::Running && !is_lost(task) => Replica::Running,
+        "" if !node.is_empty() => broken(format!("node {} is down", view.node_name(node)), node),
+        reason if !reason.is_empty() && lost.is_some() => broken(reason.to_owned(), node),
+        _ => Replica::Starting,
+    }
+}

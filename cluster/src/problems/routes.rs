@@ -1,0 +1,177 @@
+//! Problems of HTTP routes and their proxies. A route without running tasks is its service's problem.
+
+use std::collections::BTreeMap;
+
+use skep_routes::{Middleware, Route, Target};
+
+use super::services::State;
+use super::{Context, Evaluation, Kind, Object, list_names};
+use crate::api::RouteFailure;
+use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, proxy_node_filter};
+use crate::releases::probe::Answer;
+use crate::routes::errors::{configuration_errors, count_backends};
+
+/// What is known about a route. Among its targets, the greatest decides.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Finding {
+    Works,
+    NoTasks,
+    NotProbedYet,
+    CannotProbe(String),
+    /// With the cause and the remedy.
+    Fails(String, String),
+}
+
+pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+    let (view, resolved) = (context.view, &context.reports.routes);
+    let Some(proxy) = view.enabled_proxy() else {
+        if !resolved.services.is_empty() {
+            let names = list_names(resolved.services.iter().map(|service| service.service_name.as_str()));
+            let cause = format!("the proxy is off, so the routes of {names} are not served");
+            found.add(Kind::Proxy, Object::swarm(), cause, "run `skep swarm update --proxy on`, or remove the routes");
+        }
+        return;
+    };
+    check_proxies(context, proxy, found);
+    for problem in &resolved.problems {
+        let Some(service) = view.services().get(problem.service_id.as_str()) else { continue };
+        // While a release moves a route, two services declare it.
+        if view.latest_release(super::evaluation::stack_of(service)).is_some_and(crate::store::releases::is_active) {
+            found.mark_unknown(Kind::Route, &route_id(service, &problem.name));
+        } else {
+            add_problem(service, &problem.name, &problem.message, &correction(service), found);
+        }
+    }
+    check_served_routes(context, found);
+}
+
+fn route_id(service: &Service, name: &str) -> String {
+    format!("{}/{name}", service.id)
+}
+
+fn add_problem(service: &Service, name: &str, cause: &str, remedy: &str, found: &mut Evaluation) {
+    found.add(
+        Kind::Route,
+        Object::new("route", &route_id(service, name), name).of_service(Some(service)),
+        cause,
+        remedy,
+    );
+}
+
+fn correction(service: &Service) -> String {
+    format!("see `skep route ls`, and correct the route of service {}", service.name())
+}
+
+fn check_proxies(context: Context<'_>, proxy: &ProxySpec, found: &mut Evaluation) {
+    let is_selected = proxy_node_filter(proxy);
+    let mut has_node = false;
+    for node in context.members().filter(|node| is_selected(node)) {
+        if node.is_down() {
+            found.mark_unknown(Kind::Proxy, &node.id);
+            continue;
+        }
+        has_node = true;
+        let error = node.network_report.as_ref().map_or("", |report| &report.proxy_error);
+        if !node.supports_routes() {
+            found.add(Kind::Proxy, Object::node(node), "its release of skep has no proxy", "see `skep swarm upgrade`");
+        } else if !error.is_empty() {
+            let remedy = "remove the cause, or leave the node out with `skep swarm update --proxy-constraint`";
+            found.add(Kind::Proxy, Object::node(node), error, remedy);
+        }
+    }
+    if !has_node {
+        let cause = "no node that is up meets the proxy's constraints";
+        found.add(
+            Kind::Proxy,
+            Object::swarm(),
+            cause,
+            "see `skep node ls`, or change `skep swarm update --proxy-constraint`",
+        );
+    }
+}
+
+fn check_served_routes(context: Context<'_>, found: &mut Evaluation) {
+    let mut refusals: BTreeMap<&str, Vec<(&Node, &RouteFailure)>> = BTreeMap::new();
+    let mut lacks_reports = context.awaits_reports();
+    for (node, health) in context.reporting_nodes() {
+        lacks_reports |= health.routes_incomplete;
+        for failure in &health.failing_routes {
+            refusals.entry(&failure.route).or_default().push((node, failure));
+        }
+    }
+    let (mut pending, mut unprobed) = (Vec::new(), BTreeMap::new());
+    for declared in &context.reports.routes.services {
+        let Some(service) = context.view.services().get(declared.service_id.as_str()) else { continue };
+        for route in &declared.routes {
+            let name = route.matcher.to_string();
+            let refusals = refusals.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+            match judge_route(context, service, route, refusals, found) {
+                Finding::Works if !lacks_reports => continue,
+                Finding::Works | Finding::NoTasks => {}
+                Finding::NotProbedYet => pending.push(service.name()),
+                Finding::CannotProbe(reason) => unprobed.extend([(service.name(), reason)]),
+                Finding::Fails(cause, remedy) => add_problem(service, &name, &cause, &remedy, found),
+            }
+            found.mark_unknown(Kind::Route, &route_id(service, &name));
+        }
+    }
+    if !pending.is_empty() {
+        found.add_pending(&format!("the routes of {} have not accepted a connection yet", list_names(pending)));
+    }
+    if let Some(reason) = unprobed.values().next() {
+        found.add_pending(&format!("cannot probe the routes of {}: {reason}", list_names(unprobed.keys().copied())));
+    }
+}
+
+fn judge_route(
+    context: Context<'_>,
+    service: &Service,
+    route: &Route,
+    refusals: &[(&Node, &RouteFailure)],
+    found: &Evaluation,
+) -> Finding {
+    if let Some(error) = configuration_errors(context.view, route).next() {
+        return Finding::Fails(error, correction(service));
+    }
+    let authenticators = route.middlewares.iter().filter_map(|middleware| match middleware {
+        Middleware::ForwardAuth(auth) => auth.target.as_ref(),
+        _ => None,
+    });
+    let targets = route.target.iter().chain(authenticators);
+    let finding = targets.map(|target| judge_target(context, target, found)).max().unwrap_or(Finding::Works);
+    let is_own = |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
+    let refusals = || refusals.iter().filter(|(_, failure)| is_own(&failure.service_id));
+    match refusals().next() {
+        Some((node, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
+            let nodes = list_names(refusals().map(|(node, _)| node.hostname()));
+            Finding::Fails(
+                format!("the proxy on {nodes} cannot connect to any task: {}", failure.error),
+                format!("see `skep service logs {}`, and `skep route logs` on {}", service.name(), node.hostname()),
+            )
+        }
+        _ => finding,
+    }
+}
+
+fn judge_target(context: Context<'_>, target: &Target, found: &Evaluation) -> Finding {
+    let (view, id, port) = (context.view, target.service_id.as_str(), u32::from(target.port));
+    let Some(service) = view.services().get(id) else { return Finding::NoTasks };
+    let state = found.services.get(id).map(|summary| summary.state);
+    match count_backends(view, target) {
+        _ if state == Some(State::Down) => return Finding::NoTasks,
+        Ok(_) => {}
+        Err(_) if !matches!(state, Some(State::Running | State::Degraded)) => return Finding::NoTasks,
+        // Its update is about to begin.
+        Err(_) if context.age_ns(service.meta.updated_at_ns) < MONITOR_DEFAULT_NS => return Finding::NotProbedYet,
+        Err(cause) => return Finding::Fails(cause, correction(service)),
+    }
+    let probe = context.reports.probes.get(id).filter(|probe| probe.is_current(view, service));
+    let remedy = match probe.and_then(|probe| probe.answers.get(&port)) {
+        None => return Finding::NotProbedYet,
+        Some(Answer::Accepted) => return Finding::Works,
+        Some(Answer::Unknown(reason)) => return Finding::CannotProbe(reason.clone()),
+        Some(Answer::LoopbackOnly) => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
+        Some(Answer::Refused) => "check the route's port, or add a health check if the server starts slowly".to_owned(),
+    };
+    Finding::Fails(format!("connection refused on port {port} by every task of {}", service.name()), remedy)
+}

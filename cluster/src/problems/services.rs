@@ -1,0 +1,174 @@
+//! Judges each service, and holds what the checks of replicas, updates and jobs share.
+
+use std::cell::OnceCell;
+
+use skep_common::duration::SECOND_NS;
+
+use super::evaluation::one_line;
+use super::failures::Failures;
+use super::{Context, Evaluation, describe_duration, jobs, replicas, updates};
+use crate::api::{ServiceCheck, ServiceOutcome, ServiceSummary};
+use crate::model::{PROGRESS_TIMEOUT_DEFAULT_NS, Service, Task, TaskState};
+use crate::orchestrator::slots::task_may_still_run;
+use crate::releases::verdict::{check_with_dependencies, waits_for_volume_operation};
+
+/// How long a node may take for one step of a task, such as its pull, if the service sets no progress deadline.
+const STEP_NS: i64 = 1800 * SECOND_NS;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    Running,
+    Starting,
+    Updating,
+    Degraded,
+    Down,
+    Stopped,
+    Scheduled,
+    Completed,
+    Failed,
+}
+
+impl State {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Starting => "starting",
+            Self::Updating => "updating",
+            Self::Degraded => "degraded",
+            Self::Down => "down",
+            Self::Stopped => "stopped",
+            Self::Scheduled => "scheduled",
+            Self::Completed => "completed",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// The state of a service, with its reason if it needs one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub state: State,
+    pub detail: String,
+}
+
+impl Summary {
+    pub(super) fn new(state: State, detail: &str) -> Self {
+        Self { state, detail: one_line(detail) }
+    }
+}
+
+impl From<Summary> for ServiceSummary {
+    fn from(summary: Summary) -> Self {
+        Self { state: summary.state.name().to_owned(), detail: summary.detail }
+    }
+}
+
+pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
+    for service in context.view.services().values().filter(|service| !service.pending_delete) {
+        let summary = match crate::one_off::is_one_off(&service.spec.annotations) {
+            // Its client reports how it ends.
+            true => Subject::new(context, service).check(&mut Evaluation::default()),
+            false => Subject::new(context, service).check(found),
+        };
+        found.services.insert(service.id.clone(), summary);
+    }
+}
+
+/// A service that is being judged.
+pub(super) struct Subject<'a> {
+    pub context: Context<'a>,
+    pub service: &'a Service,
+    /// Without those of removed slots.
+    pub tasks: Vec<&'a Task>,
+    pub failures: Failures<'a>,
+    verdict: OnceCell<ServiceCheck>,
+    has_stopping_task: OnceCell<bool>,
+}
+
+impl<'a> Subject<'a> {
+    fn new(context: Context<'a>, service: &'a Service) -> Self {
+        let tasks = context.view.tasks_of_service(&service.id).map(|task| &**task);
+        let tasks: Vec<&Task> = tasks.filter(|task| task.desired_state != TaskState::Remove).collect();
+        let failures = Failures::new(context, service, &tasks);
+        Self { context, service, tasks, failures, verdict: OnceCell::new(), has_stopping_task: OnceCell::new() }
+    }
+
+    fn check(&self, found: &mut Evaluation) -> Summary {
+        self.failures.check_memory(self.context, self.service, found);
+        if self.service.spec.mode.is_job() {
+            return jobs::check(self, found);
+        }
+        updates::check_service(self, found);
+        replicas::check(self, found)
+    }
+
+    /// How a waiting deploy would judge the service, and why.
+    pub(super) fn verdict(&self) -> (ServiceOutcome, &str) {
+        let Context { view, now_ns, .. } = self.context;
+        let check = self.verdict.get_or_init(|| check_with_dependencies(view, self.service, u64::MAX, now_ns).check);
+        (check.outcome(), check.detail.as_ref().map_or("", |detail| &detail.cause))
+    }
+
+    /// The commands that show why tasks fail.
+    pub(super) fn diagnosis(&self) -> String {
+        let name = self.service.name();
+        format!("see `skep service ps --no-trunc {name}` and `skep service logs {name}`")
+    }
+
+    /// Why a task that should start does not; `None` while it is on its way.
+    pub(super) fn obstacle(&self, task: &Task) -> Option<String> {
+        if !task.is_desired_to_run() || task.state() >= TaskState::Running {
+            return None;
+        }
+        if !task.waits_for.is_empty() {
+            let (outcome, cause) = self.verdict();
+            return matches!(outcome, ServiceOutcome::Stalled | ServiceOutcome::Failed).then(|| cause.to_owned());
+        }
+        if waits_for_volume_operation(self.context.view, task) {
+            return None;
+        }
+        if !task.status.err.is_empty() {
+            return (task.state() >= TaskState::Assigned || !self.has_stopping_task()).then(|| task.status.err.clone());
+        }
+        let waited_ns = self.context.age_ns(task.last_progress_ns()?);
+        (waited_ns > self.step_limit_ns(task)).then(|| {
+            let state = task.state().as_str_name().trim_start_matches("TASK_STATE_").to_lowercase();
+            format!("task {} has been {state} for {}", task.id, describe_duration(waited_ns))
+        })
+    }
+
+    /// Whether a task that is within its time to stop may hold what a new one needs.
+    fn has_stopping_task(&self) -> bool {
+        let view = self.context.view;
+        *self.has_stopping_task.get_or_init(|| {
+            view.tasks_of_service(&self.service.id).any(|task| {
+                let stop_ns = task.spec.stop_grace_period_ns().saturating_add(task.spec.connection_drain_timeout_ns());
+                !task.is_desired_to_run()
+                    && task_may_still_run(view, task)
+                    && self.context.age_ns(task.meta.updated_at_ns)
+                        < stop_ns.saturating_add(PROGRESS_TIMEOUT_DEFAULT_NS)
+            })
+        })
+    }
+
+    fn step_limit_ns(&self, task: &Task) -> i64 {
+        let health_ns = task.spec.container.health_check.as_ref().map_or(0, |check| {
+            check.start_period_ns.saturating_add(check.interval_ns.saturating_mul(check.retries.max(1).into()))
+        });
+        match self.service.spec.update.map_or(0, |config| config.progress_deadline_ns) {
+            deadline_ns @ 1.. => deadline_ns,
+            _ if task.state() <= TaskState::Assigned => PROGRESS_TIMEOUT_DEFAULT_NS,
+            _ => STEP_NS.saturating_add(health_ns),
+        }
+    }
+
+    /// Why tasks are missing that have been needed since `since_ns`; `None` while the orchestrator may still create them.
+    pub(super) fn missing_tasks_cause(&self, since_ns: i64) -> Option<String> {
+        if !self.service.allocation_error.is_empty() {
+            return Some(self.service.allocation_error.clone());
+        }
+        let is_late = self.context.age_ns(since_ns.max(self.service.meta.updated_at_ns)) > PROGRESS_TIMEOUT_DEFAULT_NS;
+        (is_late && self.context.view.release_hold_reason(self.service).is_none())
+            .then(|| "the leader has not created its tasks".to_owned())
+    }
+}

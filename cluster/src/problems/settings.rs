@@ -1,0 +1,26 @@
+//! The delays and thresholds that are in force: a `ProblemSettings` record for each kind that has been changed.
+
+use skep_common::duration::SECOND_NS;
+
+use super::{Kind, Unit};
+use crate::api::ProblemSettings;
+use crate::store::View;
+
+impl Kind {
+    /// How long a problem must last before it is alerted.
+    pub(crate) fn delay_ns(self, view: &View) -> i64 {
+        view.record::<ProblemSettings>(self.name()).and_then(|it| it.delay_ns).unwrap_or(self.default_delay_ns())
+    }
+
+    /// The threshold, in the kind's unit; 0 if it has none.
+    pub(crate) fn threshold(self, view: &View) -> u64 {
+        let stored = view.record::<ProblemSettings>(self.name()).and_then(|it| it.threshold);
+        self.default_threshold().map_or(0, |(default, unit)| stored.unwrap_or(default).clamp(1, unit.max()))
+    }
+
+    /// The threshold of a kind whose unit is a time.
+    pub(super) fn threshold_ns(self, view: &View) -> i64 {
+        let seconds = if matches!(self.default_threshold(), Some((_, Unit::Days))) { 86_400 } else { 1 };
+        self.threshold(view).cast_signed().saturating_mul(seconds * SECOND_NS)
+    }
+}

@@ -1,0 +1,194 @@
+//! Tests of the judgement, on the simulated swarm with reports that the tests write.
+
+mod kinds;
+mod services;
+
+use std::sync::Arc;
+
+use super::managers::ManagerReport;
+use super::*;
+use crate::api::{FilesystemUsage, NodeHealth, Problem, ProblemSettings};
+use crate::model::{
+    Cluster, ContainerStatus, Mode, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule, ServiceSpec,
+    TaskState,
+};
+use crate::routes::RouteResolver;
+use crate::sim::{Fate, SECOND, World, image, replicated};
+use crate::store::update;
+
+const DAY: i64 = 86_400 * SECOND;
+
+/// Three healthy managers: a, b and c. Tasks of the image "bad" fail, and those of "done" complete.
+struct Swarm {
+    world: World,
+    reports: Reports,
+}
+
+impl Swarm {
+    fn new() -> Self {
+        let mut swarm = Self { world: World::new(0, 1), reports: Reports::default() };
+        swarm.change_cluster(|cluster| cluster.level = crate::store::LEVEL);
+        ["a", "b", "c"].into_iter().for_each(|id| swarm.world.add_node(id));
+        swarm.world.set_fate("bad", Fate::Fails);
+        swarm.world.set_fate("done", Fate::Completes);
+        swarm.report_health();
+        swarm
+    }
+
+    fn report_health(&mut self) {
+        let disk = FilesystemUsage { path: "/data".into(), used_bytes: 89, available_bytes: 11, ..Default::default() };
+        let health = NodeHealth { disks: vec![disk], certificate_expires_ns: 90 * DAY, ..NodeHealth::default() };
+        for id in self.world.view.nodes().keys() {
+            let report = NodeReport { health: Some(health.clone()), ..NodeReport::default() };
+            self.reports.nodes.insert(id.clone(), Arc::new(report));
+            self.reports.managers.insert(id.clone(), ManagerReport::Working);
+        }
+    }
+
+    fn report(&mut self, node: &str) -> &mut NodeReport {
+        Arc::make_mut(self.reports.nodes.get_mut(node).unwrap())
+    }
+
+    fn health(&mut self, node: &str) -> &mut NodeHealth {
+        self.report(node).health.as_mut().unwrap()
+    }
+
+    fn run(&mut self, seconds: usize) {
+        for _ in 0..seconds {
+            self.world.tick();
+            self.reports.failures.record(&self.world.view);
+        }
+    }
+
+    /// Runs, and checks the list at every second.
+    #[track_caller]
+    fn run_expecting(&mut self, seconds: usize, expected: &str) {
+        for second in 0..seconds {
+            assert_eq!(self.listed(), expected, "after {second} s: {:#?}", self.evaluate().problems);
+            self.run(1);
+        }
+    }
+
+    fn create(&mut self, spec: ServiceSpec, seconds: usize) {
+        self.world.add_service("web", spec).unwrap();
+        self.run(seconds);
+    }
+
+    fn change(&mut self, change: impl Fn(&mut ServiceSpec), seconds: usize) {
+        self.world.update_service("web", change).unwrap();
+        self.run(seconds);
+    }
+
+    fn change_cluster(&mut self, change: impl FnOnce(&mut Cluster)) {
+        let mut cluster = Cluster::clone(self.world.view.cluster().unwrap());
+        change(&mut cluster);
+        self.world.commit(vec![update(cluster)]);
+    }
+
+    fn crash(&mut self, oom_killed: bool) {
+        let now_ns = self.world.now_ns();
+        let mut task = self.world.up("web")[0].with_later_state(TaskState::Failed, "failed", now_ns).unwrap();
+        (task.status.applied_at_ns, task.status.err) = (now_ns, "exit 137".into());
+        task.status.container = Some(ContainerStatus { oom_killed, ..ContainerStatus::default() });
+        self.world.commit(vec![update(task)]);
+        self.reports.failures.record(&self.world.view);
+    }
+
+    fn evaluate(&self) -> Evaluation {
+        let routes = RouteResolver::default().resolve(&self.world.view);
+        evaluate(&self.world.view, &Reports { routes, ..self.reports.clone() }, self.world.now_ns())
+    }
+
+    /// "KIND OBJECT" of each problem, with commas.
+    fn listed(&self) -> String {
+        Vec::from_iter(self.evaluate().problems.iter().map(|it| format!("{} {}", it.kind, it.object))).join(", ")
+    }
+
+    fn first(&self) -> Problem {
+        self.evaluate().problems.remove(0)
+    }
+
+    fn state(&self) -> &'static str {
+        self.evaluate().services["web"].state.name()
+    }
+}
+
+fn job(image: &str) -> ServiceSpec {
+    let mut spec = replicated(1, image);
+    spec.mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+    spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    spec
+}
+
+fn cron(image: &str) -> ServiceSpec {
+    let schedule = Schedule { cron: "* * * * *".into(), overlap: Overlap::Forbid, ..Schedule::default() };
+    ServiceSpec { schedule: Some(schedule), ..job(image) }
+}
+
+fn placed(mut spec: ServiceSpec, node: &str) -> ServiceSpec {
+    spec.task.placement.constraints = vec![format!("node.id=={node}")];
+    spec
+}
+
+#[test]
+fn a_missing_report_is_neither_health_nor_the_end_of_a_problem() {
+    let mut swarm = Swarm::new();
+    swarm.health("b").disks[0].available_bytes = 0;
+    let problem = swarm.first();
+    let outcome = |swarm: &Swarm| {
+        let found = swarm.evaluate();
+        (found.is_unknown(&problem), found.unchecked.len(), found.has_pending_checks)
+    };
+    assert_eq!(outcome(&swarm), (false, 0, false));
+    swarm.report("b").health = None;
+    assert_eq!(outcome(&swarm), (true, 1, false), "an old release");
+    swarm.reports.nodes.remove("b");
+    assert_eq!(outcome(&swarm), (true, 1, true), "a new leader");
+    swarm.world.cut("b");
+    assert_eq!(outcome(&swarm), (true, 0, false));
+    swarm.world.change_node("b", |node| node.status.message = crate::model::Node::LEFT_MESSAGE.into());
+    assert_eq!((outcome(&swarm), swarm.listed()), ((false, 0, false), String::new()));
+}
+
+#[test]
+fn a_stored_threshold_replaces_the_default() {
+    let mut swarm = Swarm::new();
+    let settings = ProblemSettings { threshold: Some(89), delay_ns: None };
+    swarm.world.commit(vec![swarm.world.view.put_record(Kind::Disk.name(), settings)]);
+    assert_eq!(swarm.listed(), "disk a, disk b, disk c");
+    assert!(Kind::Disk.check_threshold(101).is_err() && Kind::NodeDown.check_threshold(1).is_err());
+}
+
+#[test]
+fn short_lived_node_certificates_are_no_problem_until_a_renewal_is_late() {
+    let mut swarm = Swarm::new();
+    swarm.change_cluster(|cluster| cluster.spec.node_cert_expiry_ns = 3600 * SECOND);
+    swarm.health("a").certificate_expires_ns = swarm.world.now_ns() + 720 * SECOND;
+    assert_eq!(swarm.listed(), "");
+    swarm.world.pass(180 * SECOND);
+    assert_eq!(swarm.listed(), "node-certificate a");
+}
+
+#[test]
+fn a_hostile_report_gives_short_lines() {
+    let mut swarm = Swarm::new();
+    swarm.report("a").clock_offset_ns = i64::MIN;
+    let health = swarm.health("a");
+    (health.network_error, health.certificate_expires_ns) = ("é\n\u{1b}[2J".repeat(9000), i64::MIN);
+    (health.disks[0].used_bytes, health.disks[0].available_bytes) = (u64::MAX, 1);
+    assert_eq!(swarm.listed(), "node-network a, disk a, clock a, node-certificate a");
+    let cause = swarm.first().cause;
+    assert!(cause.chars().count() <= 1000 && !cause.contains(char::is_control));
+}
+
+#[test]
+fn the_manual_and_the_prometheus_rules_have_every_kind_with_its_delay() {
+    let page = include_str!("../../../../docs/reference/problems.md");
+    let rules = include_str!("../../../../docs/reference/prometheus-rules.yml");
+    for kind in Kind::ALL {
+        let delay = format!("{}m", kind.default_delay_ns() / SECOND / 60);
+        assert!(page.contains(&format!("| `{kind}` | {delay} |")), "{kind}");
+        let mut lines = rules.lines().skip_while(|line| !line.split(['"', '|']).any(|word| word == kind.name()));
+        assert_eq!(lines.nth(1).map(str::trim), Some(&*format!("for: {delay}")), "{kind}");
+    }
+}

@@ -1,0 +1,132 @@
+//! Follows services second by second: normal work is never a problem, and a lasting fault never pauses.
+
+use super::*;
+use crate::model::{Dependency, DependencyCondition, NodeAvailability, UpdateConfig, UpdateOrder};
+use crate::sim::scale;
+
+#[test]
+fn starts_updates_rollbacks_and_drains_are_no_problem() {
+    let kinds = [
+        (Mode::Replicated(1), false),
+        (Mode::Replicated(1), true),
+        (Mode::Replicated(4), false),
+        (Mode::Global, false),
+    ];
+    for ((mode, single), order) in itertools::iproduct!(kinds, [UpdateOrder::StopFirst, UpdateOrder::StartFirst]) {
+        let (mut swarm, mut spec) = (Swarm::new(), replicated(0, "app"));
+        (spec.mode, spec.task.single) = (mode, single && order == UpdateOrder::StopFirst);
+        spec.update = Some(UpdateConfig { parallelism: 1, order, ..UpdateConfig::default() });
+        swarm.create(spec, 0);
+        swarm.run_expecting(15, "");
+        swarm.change(image("new"), 0);
+        swarm.run_expecting(40, "");
+        swarm.world.roll_back_service("web").unwrap();
+        swarm.run_expecting(40, "");
+        swarm.world.pass(3600 * SECOND);
+        for node in ["a", "b", "c"] {
+            swarm.world.set_availability(node, NodeAvailability::Drain).unwrap();
+            swarm.run_expecting(30, "");
+            swarm.world.cut(node);
+            swarm.run_expecting(10, "");
+            swarm.world.heal(node);
+            swarm.world.set_availability(node, NodeAvailability::Active).unwrap();
+            swarm.run_expecting(10, "");
+        }
+        assert_eq!(swarm.state(), "running");
+    }
+}
+
+#[test]
+fn work_that_ends_as_intended_is_no_problem() {
+    let once = ServiceSpec { mode: Mode::Replicated(1), ..job("done") };
+    let mut timer = replicated(1, "done");
+    timer.task.restart = Some(RestartPolicy { delay_ns: Some(60 * SECOND), ..RestartPolicy::default() });
+    for (spec, state) in [
+        (job("done"), "completed"),
+        (ServiceSpec { mode: Mode::GlobalJob, ..job("done") }, "completed"),
+        (job("app"), "running"),
+        (cron("done"), "scheduled"),
+        (once, "completed"),
+        (timer, "starting"),
+        (replicated(0, "app"), "stopped"),
+    ] {
+        let mut swarm = Swarm::new();
+        swarm.create(spec, 0);
+        swarm.run_expecting(230, "");
+        assert_eq!(swarm.state(), state);
+    }
+}
+
+#[test]
+fn a_crash_loop_is_listed_without_a_pause_whatever_the_history_limit() {
+    for (limit, mode) in [(0, Mode::Replicated(1)), (1, Mode::Global), (5, Mode::Replicated(1))] {
+        let mut swarm = Swarm::new();
+        swarm.change_cluster(|cluster| cluster.spec.task_history_limit = Some(limit));
+        swarm.create(ServiceSpec { mode, ..replicated(1, "bad") }, 60);
+        swarm.run_expecting(200, "service-down web, crash-loop web");
+        swarm.world.set_fate("bad", Fate::Runs);
+        swarm.run(140);
+        let node = swarm.world.up("web")[0].node_id.clone();
+        swarm.world.set_availability(&node, NodeAvailability::Drain).unwrap();
+        swarm.run_expecting(10, "");
+    }
+}
+
+#[test]
+fn slow_crashes_are_counted_beyond_the_history_limit() {
+    let mut swarm = Swarm::new();
+    swarm.change_cluster(|cluster| cluster.spec.task_history_limit = Some(1));
+    swarm.create(replicated(1, "app"), 150);
+    for expected in ["", "", "crash-loop web"] {
+        swarm.crash(false);
+        swarm.run(150);
+        assert_eq!(swarm.listed(), expected);
+    }
+}
+
+#[test]
+fn a_failed_cron_job_stays_failed_during_its_next_runs() {
+    let mut swarm = Swarm::new();
+    swarm.create(cron("bad"), 70);
+    swarm.run_expecting(400, "job-failed web");
+    assert_eq!(swarm.state(), "failed");
+}
+
+#[test]
+fn a_slow_start_is_a_problem_only_after_its_limit_and_does_not_end_an_earlier_one() {
+    let mut swarm = Swarm::new();
+    swarm.world.set_fate("slow", Fate::NeverReady);
+    swarm.create(replicated(1, "bad"), 60);
+    let down = swarm.first();
+    swarm.change(image("slow"), 5);
+    swarm.world.pass(1780 * SECOND);
+    swarm.run_expecting(10, "");
+    assert!(swarm.evaluate().is_unknown(&down));
+    swarm.run(20);
+    assert_eq!(swarm.listed(), "service-down web, update-waiting web");
+    swarm.change(scale(0), 10);
+    assert!(swarm.listed().is_empty() && !swarm.evaluate().is_unknown(&down));
+}
+
+#[test]
+fn a_wait_is_a_problem_only_if_the_dependency_has_failed() {
+    for (image, expected) in [("app", ""), ("bad", "service-down web, job-failed migrate")] {
+        let (mut swarm, mut migration) = (Swarm::new(), job(image));
+        migration.annotations.name = "migrate".into();
+        swarm.world.add_service("migrate", migration).unwrap();
+        let after = vec![Dependency { service: "migrate".into(), condition: DependencyCondition::Completed.into() }];
+        swarm.create(ServiceSpec { after, ..replicated(1, "app") }, 10);
+        swarm.run_expecting(400, expected);
+    }
+}
+
+#[test]
+fn a_dead_node_explains_the_services_that_need_it() {
+    for mode in [Mode::Replicated(1), Mode::Global] {
+        let mut swarm = Swarm::new();
+        swarm.create(ServiceSpec { mode, ..placed(replicated(1, "app"), "b") }, 10);
+        swarm.world.cut("b");
+        swarm.run_expecting(30, "node-down b, service-down web");
+        assert_eq!(swarm.evaluate().problems[1].caused_by_node, "b");
+    }
+}

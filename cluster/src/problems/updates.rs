@@ -1,0 +1,82 @@
+//! Problems of service updates and stack releases.
+
+use super::evaluation::stack_of;
+use super::services::Subject;
+use super::{Context, Evaluation, Kind, Object};
+use crate::api::{ReleaseFailure, ReleaseState, ServiceOutcome};
+use crate::model::{TaskReason, UpdateState, UpdateStatus};
+use crate::orchestrator::update::is_automatic_rollback;
+use crate::releases::history::is_stack_removed;
+
+pub(super) fn check_service(subject: &Subject<'_>, found: &mut Evaluation) {
+    let (service, name, object) = (subject.service, subject.service.name(), Object::service(subject.service));
+    let retry = || format!("{}; then deploy a corrected version", subject.diagnosis());
+    let retry_or_undo = || format!("{}, or run `skep service rollback {name}`", retry());
+    if let Some(task) = subject.tasks.iter().find(|it| {
+        it.is_running_as_desired()
+            && matches!(it.error_reason(), Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated))
+    }) {
+        found.add(Kind::UpdateFailed, object, format!("task {}: {}", task.id, task.status.err), retry_or_undo());
+    }
+    let Some(status) = &service.update_status else { return };
+    if service.phase().is_active() {
+        found.mark_unknown(Kind::UpdateFailed, object.id);
+        let (outcome, cause) = subject.verdict();
+        let stall = (outcome == ServiceOutcome::Stalled).then(|| cause.to_owned());
+        if let Some(cause) = stall.or_else(|| subject.tasks.iter().find_map(|task| subject.obstacle(task))) {
+            let remedy = if service.has_rollback_status() { retry() } else { retry_or_undo() };
+            found.add(Kind::UpdateWaiting, object, cause, remedy);
+        }
+    }
+    let (kind, remedy) = match status.state {
+        UpdateState::Paused => (Kind::UpdateFailed, retry_or_undo()),
+        UpdateState::RollbackPaused => (Kind::UpdateFailed, retry()),
+        UpdateState::RollbackStarted | UpdateState::RollbackCompleted if is_open_rollback(subject, status) => {
+            (Kind::UpdateFailed, format!("{}, or keep this one with `skep service update {name}`", retry()))
+        }
+        UpdateState::Canary
+            if subject.context.age_ns(status.started_at_ns)
+                >= Kind::UpdateWaiting.threshold_ns(subject.context.view) =>
+        {
+            (Kind::UpdateWaiting, format!("run `skep service promote {name}` or `skep service abort {name}`"))
+        }
+        _ => return,
+    };
+    found.add(kind, object, &status.message, remedy).since_ns = status.started_at_ns;
+}
+
+/// Whether the rollback was automatic, and no release of the service's stack has succeeded since.
+fn is_open_rollback(subject: &Subject<'_>, status: &UpdateStatus) -> bool {
+    let releases = subject.context.view.releases_of(stack_of(subject.service));
+    is_automatic_rollback(status)
+        && !releases.iter().any(|it| it.state() == ReleaseState::Succeeded && it.started_at_ns > status.started_at_ns)
+}
+
+pub(super) fn check_releases(context: Context<'_>, found: &mut Evaluation) {
+    let describe = |failure: &ReleaseFailure| match failure.service.as_str() {
+        "" => failure.cause.clone(),
+        service => format!("{service}: {}", failure.cause),
+    };
+    for release in context.view.latest_releases() {
+        let stack = &release.stack;
+        let outcome = match release.state() {
+            ReleaseState::Succeeded | ReleaseState::Superseded => continue,
+            ReleaseState::Running => {
+                found.mark_unknown(Kind::ReleaseFailed, stack);
+                continue;
+            }
+            _ if is_stack_removed(context.view, release) => continue,
+            ReleaseState::Failed => "failed",
+            ReleaseState::RollingBack => "failed, and is being rolled back",
+            ReleaseState::RolledBack => "failed, and was rolled back",
+        };
+        let mut cause = format!("release {} {outcome}", release.number);
+        cause.extend(release.failure.iter().map(|failure| format!(": {}", describe(failure))));
+        cause.extend(release.rollback_failure.iter().map(|it| format!("; its rollback failed too: {}", describe(it))));
+        let mut remedy = format!("see `skep stack history {stack}`, and deploy again");
+        if release.previous_good != 0 {
+            remedy += &format!(", or run `skep stack rollback --to {} {stack}`", release.previous_good);
+        }
+        found.add(Kind::ReleaseFailed, Object::stack(stack), cause, remedy).since_ns = release.ended_at_ns;
+    }
+}

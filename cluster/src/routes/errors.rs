@@ -1,0 +1,44 @@
+//! Why a route cannot be served, as far as the store shows it.
+
+use skep_routes::{Route, Target};
+
+use super::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
+use super::serving_port;
+use crate::store::View;
+
+pub(crate) const NO_INGRESS_NETWORK: &str =
+    "routes need an ingress network: create one with `skep network create --driver overlay --ingress ingress`";
+
+/// The errors in a route's options, and in the secrets with its users.
+pub(crate) fn configuration_errors(view: &View, route: &Route) -> impl Iterator<Item = String> {
+    let user_errors = secret_uses(route)
+        .filter(|(_, usage)| *usage == SecretUse::Users)
+        .filter_map(|(name, _)| find_secret(view, name).and_then(|secret| users_from_secret(secret)).err());
+    route.error.clone().into_iter().chain(user_errors)
+}
+
+/// How many tasks take a target's requests, or why none does.
+pub(crate) fn count_backends(view: &View, target: &Target) -> Result<u32, String> {
+    let service = view.services().get(target.service_id.as_str()).ok_or("its service was removed")?;
+    let (name, port) = (service.name(), u32::from(target.port));
+    if let Some(reason) = service.spec.unroutable_reason() {
+        return Err(format!("service {name}: {reason}"));
+    }
+    let (mut running, mut on_current_nodes, mut serving) = (0, 0, 0);
+    for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && !task.status.draining)
+    {
+        let Some(node) = view.node_of(task).filter(|node| !node.is_down()) else { continue };
+        running += 1;
+        if node.supports_routes() {
+            on_current_nodes += 1;
+            serving += u32::from(serving_port(service, task, port).is_some());
+        }
+    }
+    match (running, on_current_nodes, serving) {
+        (_, _, 1..) => Ok(serving),
+        _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
+        (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
+        (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),
+        _ => Err(format!("no task has been updated for this route yet: see `skep service ps {name}`")),
+    }
+}

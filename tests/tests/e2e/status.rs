@@ -1,0 +1,188 @@
+//! `skep status`: its output, filters and exit codes, and the metrics and Prometheus rules for the same list.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+use skep_tests::program::{self, Running};
+use skep_tests::ssh::Remote;
+use skep_tests::{Finished, Lab, Node, skep, swarm, wait_until};
+
+const LIMIT: Duration = Duration::from_secs(90);
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+fn run(node: &Node, line: &str) -> Finished {
+    node.skep(&Vec::from_iter(line.split_whitespace()))
+}
+
+/// Waits until the list is exactly this, as "KIND OBJECT".
+#[track_caller]
+fn wait_problems(node: &Node, expected: &[&str]) {
+    wait_until(LIMIT, &format!("the problems {expected:?}"), || {
+        let status = node.skep(&["status", "--format", "{{.Kind}} {{.Object}}"]);
+        let is_expected =
+            status.stdout.lines().eq(expected.iter().copied()) && status.code == i32::from(!expected.is_empty());
+        is_expected.then_some(()).ok_or_else(|| run(node, "status").to_string())
+    });
+}
+
+fn scrape(node: &Node) -> String {
+    wait_until(LIMIT, "the metrics", || node.get(node.at(9323), "/metrics").map_err(|error| error.to_string())).text()
+}
+
+fn start_manager(node: &Node) -> Running {
+    let agent = node.spawn(&["agent", "--metrics", "0.0.0.0:9323"]).unwrap();
+    scrape(node);
+    swarm::init(node);
+    ignore_the_hosts_disk(node);
+    agent
+}
+
+fn ignore_the_hosts_disk(node: &Node) {
+    run(node, "alert set disk --threshold 100").ok();
+}
+
+fn deploy_job(lab: &Lab, program: &str) -> Finished {
+    let file = lab.directory().join("shop.yaml");
+    let job = format!(
+        "{{image: busybox, command: ['{program}'], deploy: {{mode: replicated-job, restart_policy: {{condition: none}}}}}}"
+    );
+    fs::write(&file, format!("services:\n  migrate: {job}\n")).unwrap();
+    run(lab.node(1), &format!("stack deploy --detach=false -c {} shop", file.display()))
+}
+
+#[test]
+fn a_failed_job_and_a_wrong_port_are_listed_until_they_are_corrected() {
+    let lab = Lab::new(2).unwrap();
+    let (node, remote) = (lab.node(1), Remote::start(&lab, 1).unwrap());
+    let _agent = start_manager(node);
+    wait_problems(node, &[]);
+    assert_eq!(run(node, "status").ok(), "No problems.");
+
+    run(node, "swarm update --proxy on").ok();
+    run(node, "service create -d --name web --route web.internal:81 --stop-grace-period 0s busybox httpd -f").ok();
+    deploy_job(&lab, "false").fails(1);
+    wait_problems(node, &["job-failed shop_migrate", "release-failed shop", "route web.internal"]);
+    let table = remote.skep(lab.node(2), &["status"]);
+    for words in ["SINCE", "non-zero exit (1)", "refused on port 81", "`skep service logs shop_migrate`"] {
+        assert!(table.code == 1 && table.stdout.contains(words), "{words}: {table}");
+    }
+    let job: Value =
+        serde_json::from_str(&run(node, "status --stack shop --kind job-failed --format json").stdout).unwrap();
+    assert_eq!(job["ServiceID"], run(node, "service inspect -f {{.ID}} shop_migrate").ok());
+    assert_eq!(run(node, "status --stack shop --kind route").ok(), "No matching problems.");
+    assert_eq!(run(node, "status -q --node node1").ok(), "");
+    run(node, "status --stack shpo").fails_saying(2, &["no such stack: shpo"]);
+    run(node, "status --node nobody").fails_saying(2, &["nobody"]);
+    run(node, "status --kind jobs").fails_saying(125, &["job-failed"]);
+    let metrics = scrape(node);
+    for line in [
+        r#"skep_problem{node="node1",kind="release-failed",object="shop",id="shop",stack="shop",silenced="false"} 1"#,
+        r#"skep_service_state{node="node1",service="shop_migrate",state="failed"} 1"#,
+        r#"skep_service_tasks_desired{node="node1",service="shop_migrate"} 0"#,
+        r#"skep_certificate_expiry_timestamp_seconds{node="node1",type="node",name="node1"}"#,
+        r#"skep_certificate_expiry_timestamp_seconds{node="node1",type="route",name="web.internal"}"#,
+        r#"skep_disk_available_bytes{node="node1",host="node1","#,
+    ] {
+        assert!(metrics.contains(line), "{line}\n{metrics}");
+    }
+
+    run(node, "service update -d --route-add web.internal:80 web").ok();
+    deploy_job(&lab, "true").ok();
+    wait_problems(node, &[]);
+    assert!(!scrape(node).contains("skep_problem{"));
+}
+
+#[test]
+fn a_node_that_cannot_check_the_swarm_never_reports_health() {
+    let lab = Lab::new(2).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    run(one, "status").fails_saying(2, &["not a swarm manager"]);
+    swarm::form(&lab, 1);
+    ignore_the_hosts_disk(one);
+    run(two, "status").fails_saying(2, &["not a swarm manager"]);
+    run(one, "node promote node2").ok();
+    wait_problems(two, &[]);
+    wait_until(LIMIT, "two voters", || {
+        let roles = run(one, "node ls --format {{.ManagerStatus}}").stdout;
+        roles.contains("Reachable").then_some(()).ok_or(roles)
+    });
+    two.kill_agent();
+    run(two, "status").fails_saying(2, &["not running"]);
+    let status = run(one, "status --stack shop --format {{.Kind}}");
+    assert_eq!((status.code, status.stdout.trim()), (1, "quorum"), "{status}");
+    two.start_agent().unwrap();
+    wait_problems(one, &[]);
+}
+
+#[test]
+fn the_commands_and_flags_in_remedies_exist() {
+    let files = fs::read_dir(format!("{REPOSITORY}/cluster/src/problems")).unwrap().map(|entry| entry.unwrap().path());
+    let source: String = files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect();
+    let commands: Vec<&str> = source.split("`skep ").skip(1).filter_map(|rest| rest.split('`').next()).collect();
+    assert!(commands.len() > 30, "{commands:?}");
+    for command in commands {
+        let words = || command.split_whitespace().filter(|word| *word != "\\");
+        let path: Vec<&str> = words().take_while(|word| word.starts_with(char::is_lowercase)).collect();
+        let help = program::run(Command::new(skep::binary().unwrap()).args(&path).arg("--help")).unwrap().ok();
+        assert!(help.contains(&format!("skep {}", path.join(" "))), "{command}");
+        for flag in words().filter(|word| word.starts_with("--")) {
+            assert!(help.split([' ', '[']).any(|word| word == flag), "{command}: {flag}");
+        }
+    }
+}
+
+mod extended {
+    use super::*;
+
+    #[test]
+    fn the_prometheus_rules_fire_on_a_real_series_and_bridge_an_election() {
+        let lab = Lab::new(1).unwrap();
+        let _agent = start_manager(lab.node(1));
+        deploy_job(&lab, "false").fails(1);
+        let metrics = scrape(lab.node(1));
+        let series =
+            |words: &str| metrics.lines().find(|line| line.contains(words)).unwrap().rsplit_once(' ').unwrap().0;
+        let (problem, leader, incomplete) =
+            (series("release-failed"), series("skep_raft_leader{"), series("skep_status_incomplete{"));
+        let firing = |minute: f64, name: &str| {
+            let samples = if name.is_empty() {
+                String::new()
+            } else {
+                format!("{{labels: '{{alertname=\"{name}\"}}', value: 1}}")
+            };
+            let query = r#"count by (alertname) (ALERTS{alertstate="firing"})"#;
+            format!("{{expr: '{query}', eval_time: {}s, exp_samples: [{samples}]}}", minute * 60.0)
+        };
+        let expected = [
+            (0.5, ""),
+            (2.0, "SkepProblem"),
+            (2.5, "SkepProblem"),
+            (3.0, "SkepProblem"),
+            (8.0, ""),
+            (13.0, "SkepNoLeader"),
+            (20.0, "SkepStatusIncomplete"),
+        ];
+        let expected = expected.map(|(minute, name)| firing(minute, name)).join(", ");
+        let (rules, successor) =
+            (format!("{REPOSITORY}/docs/reference/prometheus-rules.yml"), problem.replace("node1", "node2"));
+        let test = format!(
+            "rule_files: [{rules}]
+evaluation_interval: 30s
+tests:
+- interval: 30s
+  input_series:
+  - {{series: '{problem}', values: '_ _ 1 1 1 stale'}}
+  - {{series: '{successor}', values: '_ _ _ _ _ _ 1 1 1 stale'}}
+  - {{series: '{leader}', values: '1+0x19 0+0x9 1+0x20'}}
+  - {{series: '{incomplete}', values: '1+0x50'}}
+  promql_expr_test: [{expected}]
+"
+        );
+        let file = lab.directory().join("rules-test.yml");
+        fs::write(&file, test).unwrap();
+        program::run(Command::new("promtool").args(["check", "rules", "--lint-fatal", &rules])).unwrap().ok();
+        program::run(Command::new("promtool").args(["test", "rules"]).arg(file)).unwrap().ok();
+    }
+}
