@@ -1,9 +1,23 @@
-// `skep dashboard` in a browser: what is shown of the service `web`, and what its buttons do.
+// dashboard.js URL CHECK AGENT_PID: visits `skep dashboard` in Chromium.
 "use strict";
 const assert = require("node:assert");
 const puppeteer = require("puppeteer-core");
 
 const address = new URL(process.argv[2]);
+
+let page;
+const [errors, paths] = [[], []];
+
+async function seen(...texts) {
+  for (const text of texts) {
+    await page
+      .waitForFunction((text) => document.querySelector("main").innerText.includes(text), {}, text)
+      .catch(async () => assert.fail(`no "${text}" in:\n${await content()}\n${errors}`));
+  }
+  assert.strictEqual(await page.$("main u"), null, "markup stays text");
+}
+const content = () => page.$eval("main", (main) => main.innerText);
+const press = (name, role = "link") => page.locator(`main ::-p-aria([name="${name}"][role="${role}"])`).click();
 
 async function main() {
   const browser = await puppeteer.launch({
@@ -14,8 +28,21 @@ async function main() {
     timeout: 60_000,
   });
   try {
-    const check = { volumes: checkVolumes, routes: checkRoutes }[process.argv[3]] ?? look;
-    await check(await browser.newPage());
+    page = await browser.newPage();
+    page.setDefaultTimeout(60_000);
+    page.on("pageerror", (error) => errors.push(error.stack));
+    page.on("request", (request) => {
+      const url = new URL(request.url());
+      paths.push(url.pathname + url.search);
+      // Chromium's date picker has a data URL as its icon.
+      if (url.host !== address.host && url.protocol !== "data:") errors.push(url.href);
+    });
+    // Requests may fail while the agent hangs.
+    if (process.argv[3] !== "stale")
+      page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
+    await page.goto(address.href);
+    await { volumes, routes, stack, stale, changes }[process.argv[3]]();
+    assert.deepStrictEqual(errors, []);
   } finally {
     await browser.close();
   }
@@ -23,52 +50,83 @@ async function main() {
 }
 
 // The service `db` has left its data on node1, and a backup has failed with markup in its error.
-async function checkVolumes(page) {
-  page.setDefaultTimeout(60_000);
-  const [errors, paths] = [[], []];
-  page.on("pageerror", (error) => errors.push(error.stack));
-  page.on("request", (request) => paths.push(new URL(request.url()).pathname));
-  const seen = (text) =>
-    page.waitForFunction((text) => document.querySelector("main").innerText.includes(text), {}, text);
-
-  await page.goto(address.href);
-  for (const text of ["backup failed", "<u>broken", "data elsewhere"]) await seen(text);
-  assert.ok(!paths.includes("/volumes"), "volumes are measured only for their own page");
+async function volumes() {
+  await seen("backup-failed", "<u>broken", "volume-data");
+  assert.ok(!paths.some((path) => path.startsWith("/volumes?")), "volumes are measured only for pages that show them");
   await page.keyboard.press("7");
-  for (const text of ["never", "db.1", "node1", "<u>broken"]) await seen(text);
-  assert.strictEqual(await page.$("main u"), null);
-  assert.deepStrictEqual(errors, []);
+  await seen("never", "db.1", "node1", "<u>broken");
 }
 
 // The proxy is off, and a route of the service `shop` has markup in its error.
-async function checkRoutes(page) {
-  page.setDefaultTimeout(60_000);
-  const errors = [];
-  page.on("pageerror", (error) => errors.push(error.stack));
-  const seen = (text) =>
-    page.waitForFunction((text) => document.querySelector("main").innerText.includes(text), {}, text);
-
-  await page.goto(address.href);
+async function routes() {
   await page.keyboard.press("8");
-  for (const text of ["shop.localhost", "shop:8080", "internal", "<u>broken", "--proxy on"]) await seen(text);
-  assert.strictEqual(await page.$("main u"), null);
+  await seen("shop.localhost", "shop:8080", "internal", "<u>broken", "--proxy on");
   await page.locator("tbody a").click();
-  await page.waitForFunction(() => document.title === "shop – skep");
-  assert.deepStrictEqual(errors, []);
+  await press("Spec");
+  await seen("A read-only dashboard hides", "Labels.traefik.enable\t(hidden)");
+  await press("Routes");
+  await seen("shop:8080");
 }
 
-async function look(page) {
-  page.setDefaultTimeout(60_000);
-  const wrong = [];
-  page.on("pageerror", (error) => wrong.push(error.stack));
-  page.on("console", (message) => message.type() === "error" && wrong.push(message.text()));
-  page.on("request", (request) => new URL(request.url()).host === address.host || wrong.push(request.url()));
-  const seen = (text) =>
-    page.waitForFunction((text) => document.querySelector("main").innerText.includes(text), {}, text);
-  const press = (name, role = "link") => page.locator(`::-p-aria([name="${name}"][role="${role}"])`).click();
+// The stack `shop` has two releases, and the job `migrate` has failed.
+async function stack() {
+  await seen("job-failed", "migrate");
+  await page.keyboard.press("4");
+  await press("shop");
+  await press("Releases");
+  await seen("<u>version 1", "succeeded", "Env.PASSWORD\t(hidden)\t(hidden)");
+  assert.ok(!paths.some((path) => path.includes("reveal=true")));
+  await press("Show hidden values", "button");
+  await seen("<u>s3cret-1\t<u>s3cret-2", "s3cret-config-2");
+  await page.select("[name=from]", "2");
+  await seen("The releases do not differ.");
 
-  await page.goto(address.href);
-  await seen("All services are healthy.");
+  await press("Logs");
+  await seen("Following");
+  await page.keyboard.type("/order\n");
+  await seen("2 matching lines", "<u>Order 1", "<u>Order 2");
+  await page.keyboard.type("(\n");
+  await seen("Logs unavailable");
+
+  await press("Services");
+  await press("shop_web");
+  await press("Spec");
+  await seen("PASSWORD\t(hidden)", "UpdateConfig.Monitor\t1s");
+  await press("Show hidden values", "button");
+  await seen("<u>s3cret-2");
+  await press("Hide values", "button");
+  assert.ok(!(await page.content()).includes("s3cret"));
+  await press("Volumes");
+  await seen("/data\tvolume\tshop_data", "node1\tshop_data");
+  await press("Usage");
+  await seen("The sum of all tasks");
+
+  await page.keyboard.press("3");
+  await press("node1");
+  await seen("manager (leader)", "% of", "highest");
+  assert.ok(await page.$eval(".chart .line", (line) => line.getTotalLength() > 0));
+}
+
+async function stale() {
+  const colours = () => page.$$eval("i", (marks) => marks.map((mark) => getComputedStyle(mark).backgroundColor));
+  await seen("No problems.");
+  const green = await page.$eval(".card .good i", (mark) => getComputedStyle(mark).backgroundColor);
+  const agent = Number(process.argv[4]);
+  process.kill(agent, "SIGSTOP");
+  try {
+    await seen("The list of problems is unavailable.");
+    assert.ok(!(await colours()).includes(green));
+    await page.keyboard.press("2");
+    await seen("busybox");
+    assert.strictEqual(await page.$eval("tbody .state", (state) => state.textContent), "unknown");
+  } finally {
+    process.kill(agent, "SIGCONT");
+  }
+  await page.waitForSelector("body:not(.stale) tbody .state.good");
+}
+
+async function changes() {
+  await seen("No problems.");
   assert.strictEqual(page.url(), `${address.origin}/`, "the token does not stay in the address");
 
   // Each view by its key, with what it is there for.
@@ -109,7 +167,7 @@ async function look(page) {
   await page.keyboard.type("echo $((6 * 7))\n");
   await seen("\n42\n");
   await page.keyboard.type("exit 3\n");
-  await seen("ended with code 3");
+  await seen("exited with code 3");
 
   // Everything that can be pressed has a name for who does not see it.
   const nameless = await page.$$eval("a, button, input", (all) =>
@@ -132,9 +190,7 @@ async function look(page) {
   await seen("1 of 2 running");
   await press("Roll back", "button");
   await page.keyboard.press("Enter");
-  await seen("rolling back");
-  await seen("2 tasks as before");
-  assert.deepStrictEqual(wrong, []);
+  await seen("2 tasks rolled back");
 }
 
 main().catch((error) => {

@@ -1,112 +1,105 @@
-// What can be done from here, where the dashboard was started to allow it.
-import { h, show, text } from "./dom.js";
-import { asKnown, swarm } from "./feed.js";
+// Buttons that change the swarm, if the dashboard runs with --allow-changes.
+import { find, h, show, text } from "./dom.js";
+import { isRunning, swarm, tasksOn } from "./feed.js";
+import { messageOf, request } from "./http.js";
 import { many } from "./words.js";
 
-/** Buttons by name, when each is of use, and what it does. Their line shows its error, or the warnings that it returns. */
-export function buttons(all) {
-  let line;
-  const said = h("span", { class: "wrong", role: "alert" });
-  const made = all.map(([name, , act]) => {
-    const press = async () => {
-      text(said, "");
+/**
+ * `run` may return warnings.
+ * @template T
+ * @typedef {[label: string, applies: (object: T) => boolean, run: (object: T) => Promise<string[] | void>]} Action
+ */
+
+/** @template T @param {Action<T>[]} actions */
+export function buttons(actions) {
+  /** @type {T} */
+  let current;
+  const message = h("span", { class: "wrong", role: "alert" });
+  const elements = actions.map(([label, , run]) => {
+    const click = async () => {
+      text(message, "");
       button.disabled = true;
       try {
-        const warnings = await act(line);
-        if (warnings?.length) text(said, `Warning: ${warnings.join("; ")}`);
+        const warnings = await run(current);
+        if (warnings?.length) text(message, `Warning: ${warnings.join("; ")}`);
       } catch (error) {
-        text(said, error.message);
+        text(message, messageOf(error));
       }
       button.disabled = false;
-      // What is disabled meanwhile loses it.
+      // A disabled button loses the focus.
       if (document.activeElement === document.body) button.focus();
     };
-    const button = h("button", { type: "button", on: { click: press } }, name);
+    const button = h("button", { type: "button", on: { click } }, label);
     return button;
   });
-  const element = h("div", { class: "actions" }, said, made);
-  const update = (now) => {
-    line = now;
-    made.forEach((button, at) => show(button, all[at][1](now)));
+  /** @param {T} object */
+  const update = (object) => {
+    current = object;
+    actions.forEach(([, applies], index) => show(elements[index], applies(object)));
   };
-  return { element: swarm.about.mayChange ? element : undefined, update };
+  return { element: swarm.about.mayChange ? h("div", { class: "actions" }, message, elements) : undefined, update };
 }
 
-async function post(address, body = {}) {
-  const answer = await fetch(asKnown(address), {
-    method: "POST",
-    headers: { "Content-Type": "application/json" },
-    body: JSON.stringify(body),
+/** @param {string} address */
+const post = (address, body = {}) =>
+  request(address, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+
+/**
+ * Asks for confirmation. With a `field`, `message` is its label.
+ * @param {string} title
+ * @param {string} message
+ * @param {string} verb
+ * @param {HTMLInputElement} [field]
+ * @returns {Promise<boolean>}
+ */
+function ask(title, message, verb, field) {
+  const [dialog, button] = [find("#ask", HTMLDialogElement), find("#ask .strong", HTMLElement)];
+  text(find("#ask h2", HTMLElement), title);
+  text(button, verb);
+  find("#ask p", HTMLElement).replaceChildren(field ? h("label", {}, message, " ", field) : message);
+  // Enter would otherwise press the first button, which is Cancel.
+  field?.addEventListener("keydown", (event) => {
+    if (event.key !== "Enter") return;
+    event.preventDefault();
+    if (field.reportValidity()) dialog.close("yes");
   });
-  if (answer.ok) return answer;
-  const said = await answer.text();
-  let message = said;
-  try {
-    message = JSON.parse(said).message;
-  } catch {
-    // It is in words already.
-  }
-  throw new Error(message || `The dashboard answers with status ${answer.status}.`);
-}
-
-/** Asks before something is done; what the answer is where `field` is asked for, too. */
-function ask(title, words, yes, field) {
-  const dialog = document.getElementById("ask");
-  const [heading, line, strong] = [
-    dialog.querySelector("h2"),
-    dialog.querySelector("p"),
-    dialog.querySelector(".strong"),
-  ];
-  text(heading, title);
-  text(strong, yes);
-  line.said = undefined;
-  line.replaceChildren(...(field ? [h("label", {}, words, " ", field)] : [words]));
   dialog.returnValue = "no";
   dialog.showModal();
-  (field ?? strong).focus();
+  (field ?? button).focus();
   field?.select();
   return new Promise((resolve) =>
     dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true }),
   );
 }
 
+/** @param {Service} service */
 export async function scale(service) {
   const field = h("input", { type: "number", min: 0, max: 100000, required: true, value: service.replicas });
-  // Enter means what is asked, not the first button.
-  field.addEventListener("keydown", (event) => {
-    if (event.key !== "Enter") return;
-    event.preventDefault();
-    if (field.reportValidity()) document.getElementById("ask").close("yes");
-  });
-  if (!(await ask(`Scale ${service.name}`, "Tasks", "Scale", field)) || field.value === "") return;
+  if (!(await ask(`Scale ${service.name}`, "Replicas", "Scale", field)) || field.value === "") return;
   await post(`/services/${service.id}/scale`, { replicas: Number(field.value) });
 }
 
+/** @param {Service} service */
 export async function replaceTasks(service) {
-  const words = "Each task is replaced by a new one, as an update does it.";
-  if (await ask(`Replace the tasks of ${service.name}?`, words, "Replace them"))
+  if (await ask(`Replace the tasks of ${service.name}?`, "A rolling update replaces every task.", "Replace"))
     await post(`/services/${service.id}/restart`);
 }
 
+/** @param {Service} service @param {"promote" | "roll_back"} name @returns {Promise<string[]>} */
 export async function step(service, name) {
-  const isBack = name === "roll_back";
-  const words = isBack ? "The service returns to its previous spec." : "The rest of its tasks are updated, too.";
-  const title = isBack ? `Roll back ${service.name}?` : `Promote the canary of ${service.name}?`;
-  if (!(await ask(title, words, isBack ? "Roll back" : "Promote"))) return [];
-  const answer = await post(`/services/${service.id}/step`, { step: name });
-  return (await answer.json()).warnings;
+  const confirmation =
+    name === "roll_back"
+      ? ask(`Roll back ${service.name}?`, "The service returns to its previous spec.", "Roll back")
+      : ask(`Promote the canary of ${service.name}?`, "The remaining tasks will be updated.", "Promote");
+  if (!(await confirmation)) return [];
+  const response = await post(`/services/${service.id}/step`, { step: name });
+  return (await response.json()).warnings;
 }
 
-export async function availabilityOf(node, availability) {
-  const tasks = (swarm.ofNode.get(node.id) ?? []).filter((task) => task.state === "running").length;
-  if (
-    availability === "drain" &&
-    !(await ask(
-      `Drain ${node.name}?`,
-      `Its ${many(tasks, "running task")} are started elsewhere, and stopped here.`,
-      "Drain",
-    ))
-  )
-    return;
+/** @param {SwarmNode} node @param {string} availability */
+export async function setAvailability(node, availability) {
+  const tasks = many(tasksOn(node.id).filter(isRunning).length, "running task");
+  const message = `Its ${tasks} will stop, and will be rescheduled on other nodes where possible.`;
+  if (availability === "drain" && !(await ask(`Drain ${node.name}?`, message, "Drain"))) return;
   await post(`/nodes/${node.id}/availability`, { availability });
 }

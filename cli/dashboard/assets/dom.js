@@ -1,6 +1,14 @@
-// Elements: made once, changed only where something differs. What has the focus keeps it.
+// DOM helpers. Elements are created once and changed only where they differ, which preserves focus and selection.
 
-/** An element. `on` holds its listeners; `false`, `null` and `undefined` leave an attribute or a child out. */
+/** @typedef {Node | string | false | null | undefined} Child */
+
+/**
+ * Creates an element. `on` holds its listeners; `false`, `null` and `undefined` omit an attribute or a child.
+ * @template {keyof HTMLElementTagNameMap} K
+ * @param {K} tag
+ * @param {{on?: Record<string, (event: Event) => void>, [name: string]: unknown}} [options]
+ * @param {(Child | Child[])[]} children
+ */
 export function h(tag, { on = {}, ...attributes } = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) attribute(element, name, value);
@@ -9,48 +17,71 @@ export function h(tag, { on = {}, ...attributes } = {}, ...children) {
   return element;
 }
 
+/** @param {string} tag @param {Record<string, unknown>} attributes @param {Node[]} children */
+export function svg(tag, attributes = {}, ...children) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) attribute(element, name, value);
+  element.append(...children);
+  return element;
+}
+
+/** An element of index.html. @template {Element} T @param {string} selector @param {new () => T} type */
+export function find(selector, type) {
+  const element = document.querySelector(selector);
+  if (element instanceof type) return element;
+  throw new Error(`the page has no ${selector}`);
+}
+
+/** @param {Element} element @param {string} name @param {unknown} value */
 export function attribute(element, name, value) {
-  if (value == null || value === false) {
-    if (element.hasAttribute(name)) element.removeAttribute(name);
-  } else {
-    const text = value === true ? "" : String(value);
-    if (element.getAttribute(name) !== text) element.setAttribute(name, text);
-  }
+  const content = value === true ? "" : String(value);
+  if (value == null || value === false) element.removeAttribute(name);
+  else if (element.getAttribute(name) !== content) element.setAttribute(name, content);
 }
 
+/** @param {Element} element @param {string | number | undefined} value */
 export function text(element, value) {
-  const said = String(value ?? "");
-  // What it was told last is known without asking the page.
-  if (element.said !== said) element.textContent = element.said = said;
+  const content = String(value ?? "");
+  if (element.textContent !== content) element.textContent = content;
 }
 
+/** @param {HTMLElement} element @param {boolean} isShown */
 export function show(element, isShown) {
   if (element.hidden === isShown) element.hidden = !isShown;
 }
 
-/** Has an element for each item, in their order: `make` makes one, `update` brings it up to date. */
-export function keyed(parent, items, key, make, update) {
-  const kept = (parent.kept ??= new Map());
-  const focused = document.activeElement;
-  const wanted = new Set(items.map(key));
-  for (const [id, element] of kept) {
-    if (!wanted.has(id)) {
-      element.remove();
-      kept.delete(id);
-    }
-  }
-  let next = parent.firstElementChild;
-  for (const item of items) {
-    const id = key(item);
-    let element = kept.get(id);
-    if (!element) {
-      element = make(item);
-      kept.set(id, element);
-    }
-    update?.(element, item);
-    if (element === next) next = next.nextElementSibling;
-    else parent.insertBefore(element, next);
-  }
-  // What is moved loses it.
-  if (focused !== document.activeElement && parent.contains(focused)) focused.focus({ preventScroll: true });
+/**
+ * Keeps one child of `parent` for each item, in order. An item with a known key reuses its widget.
+ * @template T
+ * @param {HTMLElement} parent
+ * @param {(item: T) => {element: HTMLElement, update?: (item: T) => void}} create
+ * @param {(item: T, index: number) => unknown} key
+ * @returns {Widget<T[]>}
+ */
+export function keyed(parent, create, key) {
+  /** @type {Map<unknown, ReturnType<typeof create>>} */
+  const widgets = new Map();
+  return {
+    element: parent,
+    update(items) {
+      const focused = document.activeElement;
+      const current = new Map(items.map((item, index) => [key(item, index), item]));
+      for (const [id, { element }] of widgets) {
+        if (current.has(id)) continue;
+        element.remove();
+        widgets.delete(id);
+      }
+      let next = parent.firstElementChild;
+      for (const [id, item] of current) {
+        const widget = widgets.get(id) ?? create(item);
+        widgets.set(id, widget);
+        widget.update?.(item);
+        if (widget.element === next) next = next.nextElementSibling;
+        else parent.insertBefore(widget.element, next);
+      }
+      // A moved element loses the focus.
+      if (focused instanceof HTMLElement && focused !== document.activeElement && parent.contains(focused))
+        focused.focus({ preventScroll: true });
+    },
+  };
 }

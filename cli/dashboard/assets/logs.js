@@ -1,84 +1,124 @@
-// What a task says, or all tasks of a service, as it comes.
-import { attribute, h, show, text } from "./dom.js";
-import { asKnown, nameOf, swarm } from "./feed.js";
-import { filter } from "./parts.js";
-import { clock } from "./words.js";
+// Follows or searches the logs of a task, a service or a stack.
+import { h, show, text } from "./dom.js";
+import { swarm, taskName } from "./feed.js";
+import { withToken } from "./http.js";
+import { notices } from "./parts.js";
+import { dayAndClock, many } from "./words.js";
 
-/** Lines that are kept. */
 const LINES_MAX = 5000;
-/** Colours of the terminal, which have no meaning here. */
+/** Terminal escape sequences and control characters. */
 const CONTROLS = /\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\x00-\x08\x0b-\x1f\x7f]/g;
 
-export function logs(id, isOfService) {
-  const lines = h("div", { class: "said", role: "log", "aria-label": "Output", "aria-live": "off", tabindex: 0 });
-  const none = h("p", { class: "empty" }, "No output yet.");
-  const state = h("span", { class: "dim", role: "status" }, "Following");
-  const wraps = h("input", {
-    type: "checkbox",
-    checked: true,
-    on: { change: () => lines.classList.toggle("long", !wraps.checked) },
+/** @param {LogLine} line @param {boolean} showsTask */
+function logRow({ task, name, time, isError, text }, showsTask) {
+  const known = swarm.tasks.get(task);
+  return h(
+    "p",
+    { class: isError && "error", title: isError && "Standard error" },
+    time > 0 && h("time", {}, dayAndClock(time)),
+    showsTask && h("b", { title: task }, known ? taskName(known) : name),
+    text.replace(CONTROLS, ""),
+  );
+}
+
+/** The search fields. Empty ones mean following. @param {(query: URLSearchParams) => void} onSubmit */
+function searchForm(onSubmit) {
+  const pattern = h("input", {
+    type: "search",
+    class: "filter",
+    placeholder: "Regular expression",
+    "aria-label": "Search the logs",
   });
-  const down = h(
+  const [since, until] = ["since", "until"].map((name) => h("input", { type: "datetime-local", name }));
+  const form = h(
+    "form",
+    { class: "row", role: "search" },
+    pattern,
+    h("label", { class: "choice" }, "Since ", since),
+    h("label", { class: "choice" }, "Until ", until),
+    h("button", {}, "Search"),
+    h("button", { type: "reset" }, "Follow"),
+  );
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    const query = new URLSearchParams(pattern.value ? { grep: pattern.value } : {});
+    for (const { name, value } of [since, until]) if (value) query.set(name, new Date(value).toISOString());
+    onSubmit(query);
+  });
+  form.addEventListener("reset", () => onSubmit(new URLSearchParams()));
+  return form;
+}
+
+/** @param {string} address @param {Service[]} [services] Omitted for a single task. @returns {Panel} */
+export function logs(address, services) {
+  const output = h("div", { class: "output", role: "log", "aria-label": "Output", "aria-live": "off", tabindex: 0 });
+  const [state, warnings] = [h("span", { class: "dim", role: "status" }), notices()];
+  const wrap = h("input", { type: "checkbox", checked: true });
+  wrap.addEventListener("change", () => output.classList.toggle("long", !wrap.checked));
+  const scrollToEnd = () => output.scrollTo({ top: output.scrollHeight });
+  const jump = h(
     "button",
-    { type: "button", class: "down", hidden: true, on: { click: () => toEnd() } },
-    "To the newest line",
+    { type: "button", class: "down", hidden: true, on: { click: scrollToEnd } },
+    "Jump to the end",
   );
-  const narrowed = filter("Filter lines", () => {
-    for (const line of lines.children) show(line, narrowed.wants(line.textContent));
-  });
-  const tools = h("div", { class: "row" }, narrowed.element, h("label", { class: "choice" }, wraps, " Wrap"), state);
-  const element = h("section", { class: "log", "aria-label": "Logs" }, tools, none, lines, down);
-
-  // Whoever reads above is left there.
-  let isAtEnd = true;
-  const toEnd = () => {
-    lines.scrollTop = lines.scrollHeight;
-  };
-  lines.addEventListener(
-    "scroll",
-    () => {
-      isAtEnd = lines.scrollHeight - lines.scrollTop - lines.clientHeight < 24;
-      show(down, !isAtEnd);
-    },
-    { passive: true },
+  output.addEventListener("scroll", () =>
+    show(jump, output.scrollHeight - output.scrollTop - output.clientHeight >= 24),
   );
 
-  const shown = ({ task, time, isError, text: said }) => {
-    const owner = isOfService && task && swarm.tasks.get(task);
-    const line = h(
-      "p",
-      { class: isError && "error", title: isError && "Standard error" },
-      time > 0 && h("time", {}, clock(time)),
-      owner && h("b", {}, nameOf(owner)),
-      said.replace(CONTROLS, ""),
-    );
-    if (!narrowed.wants(line.textContent)) line.hidden = true;
-    return line;
+  /** @param {URLSearchParams} query */
+  const connect = (query) => {
+    const isSearch = query.size > 0;
+    // The tail applies to each task.
+    const tasks = services?.flatMap(({ id }) => swarm.tasksByService.get(id) ?? []).length || 1;
+    if (!isSearch) query.set("tail", String(Math.ceil(LINES_MAX / tasks)));
+    /** @type {string[]} */
+    let messages = [];
+    /** @param {string} label */
+    const clear = (label) => {
+      messages = [];
+      warnings.update(messages);
+      output.replaceChildren();
+      show(jump, false);
+      text(state, label);
+    };
+    /** @param {string} label */
+    const finish = (label) => {
+      events.close();
+      text(state, label);
+    };
+    clear(isSearch ? "Searching…" : "Connecting");
+    const events = new EventSource(withToken(`${address}?${query}`));
+    // After a reconnection the server sends the tail again.
+    events.addEventListener("open", () => clear(isSearch ? "Searching…" : "Following"));
+    events.addEventListener("lines", ({ data }) => {
+      for (const line of /** @type {LogLine[]} */ (JSON.parse(data))) {
+        if (line.task) output.append(logRow(line, Boolean(services)));
+        else messages.push(line.text);
+      }
+      warnings.update(messages);
+      while (output.childElementCount > LINES_MAX) output.firstElementChild?.remove();
+      if (jump.hidden) scrollToEnd();
+    });
+    events.addEventListener("end", () => {
+      const count = many(output.childElementCount, "matching line");
+      finish(isSearch ? `${count}${messages.length ? " (incomplete)" : ""}` : "End of log");
+    });
+    events.addEventListener("failure", ({ data }) => {
+      warnings.update([JSON.parse(data)]);
+      finish("Logs unavailable");
+    });
+    events.addEventListener("error", () => {
+      if (isSearch || events.readyState === EventSource.CLOSED) finish("The connection to the dashboard failed");
+      else text(state, "Disconnected, retrying");
+    });
+    return events;
   };
-  // Each task tells so many of its last lines: of a thousand tasks, no more than are kept.
-  const tasks = isOfService ? (swarm.ofService.get(id)?.length ?? 1) : 1;
-  const source = new EventSource(asKnown(`/logs/${id}?tail=${Math.ceil(LINES_MAX / tasks)}`));
-  let hasAnswered = false;
-  source.addEventListener("open", () => {
-    // Asked again, it tells the end of it again.
-    lines.replaceChildren();
-    hasAnswered = true;
-    text(state, "Following");
-  });
-  source.addEventListener("lines", ({ data }) => {
-    const told = JSON.parse(data);
-    lines.append(...told.map(shown));
-    while (lines.childElementCount > LINES_MAX) lines.firstElementChild.remove();
-    show(none, false);
-    if (isAtEnd) toEnd();
-  });
-  source.addEventListener("end", () => {
+  let source = connect(new URLSearchParams());
+  const form = searchForm((query) => {
     source.close();
-    text(state, "End of log");
+    source = connect(query);
   });
-  source.addEventListener("error", () => {
-    text(state, hasAnswered ? "Disconnected, retrying" : "Logs unavailable");
-    attribute(state, "class", "dim");
-  });
+  const footer = h("div", { class: "row" }, h("label", { class: "choice" }, wrap, " Wrap lines"), state);
+  const element = h("section", { class: "log", "aria-label": "Logs" }, form, footer, warnings.element, output, jump);
   return { element, close: () => source.close() };
 }

@@ -1,135 +1,158 @@
-// Which view is shown, the keys that lead there, and what is said aloud.
-import { text } from "./dom.js";
-import { node, service, task } from "./details.js";
-import { follow, standing, swarm } from "./feed.js";
+// Routing, the sidebar, keyboard shortcuts and announcements for screen readers.
+import { attribute, find, show, text } from "./dom.js";
+import { followSwarm, servicesByStack, swarm } from "./feed.js";
 import { events, networks, nodes, services, stacks } from "./lists.js";
+import { node } from "./node.js";
 import { overview } from "./overview.js";
-import { passed } from "./parts.js";
+import { allProblems } from "./problems.js";
 import { routes } from "./routes.js";
+import { service } from "./service.js";
+import { stack } from "./stack.js";
+import { followStatus, serviceState, status } from "./status.js";
+import { task } from "./task.js";
 import { volumes } from "./volumes.js";
-import { number } from "./words.js";
+import { many, number } from "./words.js";
 
-const LISTS = { "": overview, services, nodes, stacks, networks, events, volumes, routes };
-const DETAILS = { services: service, nodes: node, tasks: task };
+const LISTS = new Map(Object.entries({ services, nodes, stacks, networks, events, volumes, routes }));
+const DETAILS = new Map(Object.entries({ services: service, nodes: node, stacks: stack, tasks: task }));
 
-const main = document.getElementById("main");
-const links = [...document.querySelectorAll("[data-view]")];
-const single = document.getElementById("single");
-const help = document.getElementById("help");
+const [main, page, banner] = ["#main", "#page", "#banner"].map((selector) => find(selector, HTMLElement));
+const links = [...find("header nav", HTMLElement).querySelectorAll("a")];
+const shortcuts = find("#single", HTMLInputElement);
+const help = find("#help", HTMLDialogElement);
+/** Shown while the swarm's objects cannot be loaded, as without a quorum. */
+const fallback = allProblems();
+/** @type {View | undefined} */
 let view;
 
-/** The view that the address names: `#/services/ID/logs`. */
-function find() {
-  const [, kind = "", id, part] = location.hash.split("/");
-  const make = id ? DETAILS[kind] : LISTS[kind];
-  return make ? make(id && decodeURIComponent(id), part) : overview();
-}
-
+/** Opens the page that the address names, such as `#/services/ID/logs`. */
 function open() {
-  if (!swarm.isKnown) return;
+  if (!swarm.isLoaded) return;
+  const [, kind = "", id, tab] = location.hash.split("/");
   const isFirst = !view;
   view?.close?.();
-  view = find();
-  main.replaceChildren(view.element);
-  view.update();
+  view = (id ? DETAILS.get(kind)?.(decode(id), tab) : LISTS.get(kind)?.()) ?? overview();
+  page.replaceChildren(view.element);
+  view.update?.();
   document.title = view.title === "Overview" ? "skep" : `${view.title} – skep`;
-  const kind = location.hash.split("/")[1] ?? "";
-  for (const link of links) {
-    const isHere = link.dataset.view === (kind === "tasks" ? "services" : kind);
-    link.toggleAttribute("data-here", isHere);
-    if (isHere) link.setAttribute("aria-current", "page");
-    else link.removeAttribute("aria-current");
-  }
-  // Who has chosen a view reads on there.
+  for (const link of links)
+    attribute(link, "aria-current", link.dataset.view === (kind === "tasks" ? "services" : kind) && "page");
   if (!isFirst && !main.contains(document.activeElement)) main.focus({ preventScroll: true });
   scrollTo(0, 0);
 }
 
-function update(changed) {
-  const link = document.getElementById("link");
-  link.className = `link ${swarm.trouble ? "lost" : swarm.isKnown ? "live" : ""}`;
-  text(link.lastElementChild, swarm.trouble || (swarm.isKnown ? "Live" : "Connecting"));
-  if (!swarm.isKnown) {
-    if (swarm.trouble) text(main.querySelector(".empty"), swarm.trouble);
+/** @param {string} id */
+function decode(id) {
+  try {
+    return decodeURIComponent(id);
+  } catch {
+    return id;
+  }
+}
+
+/** @param {Delta} [delta] */
+function update(delta) {
+  updateConnection();
+  if (!swarm.isLoaded) {
+    fallback.update();
+    if (!fallback.element.isConnected && (swarm.error || status.error || status.report?.problems.length))
+      page.replaceChildren(fallback.element);
     return;
   }
-  const { manager, version, mayChange } = swarm.about;
-  text(document.getElementById("about"), `${manager}, skep ${version}${mayChange ? "" : ", read-only"}`);
-  for (const link of links) {
-    const count = link.querySelector(".count");
-    const kind = link.dataset.view;
-    if (count)
-      text(
-        count,
-        number(
-          kind === "stacks"
-            ? new Set([...swarm.services.values()].map(({ stack }) => stack).filter(Boolean)).size
-            : swarm[kind].size,
-        ),
-      );
-  }
-  if (view) view.update(changed);
+  updateSidebar();
+  if (view) view.update?.(delta);
   else open();
-  if (!changed || changed.services || changed.nodes || changed.tasks) tell();
+  if (!delta || delta.nodes) announceChanges();
 }
 
-/** What is said aloud: services and nodes that stand otherwise than before. */
-let before;
-function tell() {
-  const stands = new Map([...swarm.nodes.values()].map((node) => [node.id, [node.name, node.state]]));
-  for (const service of swarm.services.values()) stands.set(service.id, [service.name, standing(service).word]);
-  const news = [];
-  for (const [id, [name, word]] of stands) {
-    if (before && before.get(id)?.[1] !== word) news.push(`${name}: ${word}`);
-  }
-  before = stands;
-  if (news.length)
-    document.getElementById("said").textContent =
-      news.length > 4 ? `${news.length} services and nodes have changed` : news.join(", ");
+function updateConnection() {
+  const warning = swarm.error
+    ? `This page is not up to date: ${swarm.error}`
+    : status.error && `Problems and service states are unknown: ${status.error}`;
+  const isLive = !warning && swarm.isLoaded && Boolean(status.report);
+  text(banner, warning);
+  show(banner, Boolean(warning));
+  // This turns everything green to grey.
+  document.body.classList.toggle("stale", !isLive);
+  attribute(find("#link", HTMLElement), "class", `link ${warning ? "lost" : "live"}`);
+  text(find("#link span", HTMLElement), warning ? "Not up to date" : isLive ? "Live" : "Connecting");
 }
 
-function step(direction) {
-  const lines = [...main.querySelectorAll("tbody tr > td:first-child a, .news a, .places h3 a")];
-  const at = lines.indexOf(document.activeElement);
-  const next = lines[at < 0 ? (direction > 0 ? 0 : lines.length - 1) : at + direction];
+function updateSidebar() {
+  const { manager, version, mayChange } = swarm.about;
+  text(find("#about", HTMLElement), `${manager}, skep ${version}${mayChange ? "" : "\nRead-only"}`);
+  const lists = { services: swarm.services, nodes: swarm.nodes, networks: swarm.networks, stacks: servicesByStack() };
+  for (const [kind, { size }] of Object.entries(lists))
+    text(find(`[data-view=${kind}] .count`, HTMLElement), number(size));
+  const problems = status.report?.problems.length;
+  text(find("#problem-count", HTMLElement), problems ? many(problems, "problem") : "");
+}
+
+/** @type {Map<string, string> | undefined} */
+let announced;
+
+/** Tells screen readers which services and nodes have changed their state. */
+function announceChanges() {
+  if (!status.report) return;
+  const states = new Map([...swarm.nodes.values()].map((node) => [node.id, `${node.name}: ${node.state}`]));
+  for (const service of swarm.services.values()) states.set(service.id, `${service.name}: ${serviceState(service)[1]}`);
+  const changes = [...states]
+    .filter(([id, state]) => announced && announced.get(id) !== state)
+    .map(([, state]) => state);
+  announced = states;
+  const summary = changes.length > 4 ? `${changes.length} services and nodes have changed` : changes.join(", ");
+  if (summary) text(find("#announcement", HTMLElement), summary);
+}
+
+/** @param {1 | -1} direction */
+function focusRow(direction) {
+  const rows = [...main.querySelectorAll("a")].filter((link) =>
+    link.matches("td:first-child a, .problems [href], .nodes h3 a"),
+  );
+  const index = rows.findIndex((row) => row === document.activeElement);
+  const next = rows[index < 0 ? (direction > 0 ? 0 : rows.length - 1) : index + direction];
   next?.focus();
   next?.scrollIntoView({ block: "nearest" });
 }
 
 document.addEventListener("keydown", (event) => {
-  const isTyped = event.target.closest("input, textarea, dialog");
-  if (event.key === "Escape" && event.target.matches("input[type=search]")) {
-    event.target.value = "";
-    event.target.dispatchEvent(new Event("input"));
-    return event.target.blur();
+  const { target, key } = event;
+  if (key === "Escape" && target instanceof HTMLInputElement && target.type === "search") {
+    target.value = "";
+    target.dispatchEvent(new Event("input"));
+    return target.blur();
   }
-  if (isTyped || !single.checked || event.ctrlKey || event.altKey || event.metaKey) return undefined;
-  const field = main.querySelector("input[type=search]");
-  const keys = {
-    "?": () => help.showModal(),
-    "/": () => field?.focus(),
-    j: () => step(1),
-    k: () => step(-1),
-    u: () => view?.up && (location.hash = view.up),
-  };
-  const link = links[Number(event.key) - 1];
-  const act = link ? () => (location.hash = link.hash) : keys[event.key];
-  if (!act) return undefined;
+  const isTyping = target instanceof Element && target.closest("input, select, textarea, dialog");
+  if (isTyping || !shortcuts.checked || event.ctrlKey || event.altKey || event.metaKey) return;
+  const link = links[Number(key) - 1];
+  if (link) location.hash = link.hash;
+  else if (key === "?") help.showModal();
+  else if (key === "/") [...main.querySelectorAll("input")].find(({ type }) => type === "search")?.focus();
+  else if (key === "j" || key === "k") focusRow(key === "j" ? 1 : -1);
+  else if (key === "u" && view?.up) location.hash = view.up;
+  else return;
   event.preventDefault();
-  return act();
 });
 
-// Who speaks to his computer would press them by chance.
-single.checked = localStorage.getItem("single") !== "no";
-single.addEventListener("change", () => localStorage.setItem("single", single.checked ? "yes" : "no"));
-document.getElementById("keys").addEventListener("click", () => help.showModal());
+// Speech input can trigger single-key shortcuts by accident, so they can be turned off.
+shortcuts.checked = localStorage.getItem("single") !== "no";
+shortcuts.addEventListener("change", () => localStorage.setItem("single", shortcuts.checked ? "yes" : "no"));
+find("#keys", HTMLElement).addEventListener("click", () => help.showModal());
 
-// A line leads where its name does.
+// Following the link would change the address, and with it the page.
+find(".skip", HTMLElement).addEventListener("click", (event) => {
+  event.preventDefault();
+  main.focus();
+});
+
+// A click on a row follows the link in its first cell.
 main.addEventListener("click", ({ target }) => {
-  const link = target.closest("tbody tr")?.querySelector("td:first-child > a");
-  if (link && !target.closest("a, button") && getSelection().isCollapsed) link.click();
+  if (!(target instanceof Element) || target.closest("a, button") || !getSelection()?.isCollapsed) return;
+  target.closest("tbody tr")?.firstElementChild?.querySelector("a")?.click();
 });
 
 addEventListener("hashchange", open);
-setInterval(() => document.hidden || passed(), 5000);
-follow(update);
+// An empty delta refreshes the relative times.
+setInterval(() => document.hidden || view?.update?.({}), 5000);
+followSwarm(update);
+followStatus(update);

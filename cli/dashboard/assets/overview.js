@@ -1,231 +1,163 @@
-// The whole swarm at a glance: how it stands, what changes, what is wrong, and which tasks run where.
-import { attribute, h, keyed, show, text } from "./dom.js";
-import { isAlive, isLost, isRunning, nameOf, nodeName, standing, swarm, toneOf, total } from "./feed.js";
-import { eventList } from "./lists.js";
-import { bar, mark, set, squares } from "./parts.js";
+// The first page: totals, problems, the tasks on each node, and recent events.
+import { attribute, h, keyed, show, svg, text } from "./dom.js";
+import {
+  RECENT_LOADS_MAX,
+  countTasks,
+  isAlive,
+  loadOf,
+  nodeName,
+  roleOf,
+  swarm,
+  taskName,
+  tasksOn,
+  totalLoad,
+} from "./feed.js";
+import { SERVICES, eventList } from "./lists.js";
+import { badge, bar } from "./parts.js";
+import { allProblems } from "./problems.js";
+import { nodeState, serviceState, status, taskState } from "./status.js";
+import { compare, table } from "./table.js";
 import { many, memory, number, processors } from "./words.js";
 
-const ORDER = { bad: 0, warn: 1, busy: 2 };
+const EVENTS = 12;
 
+/** @returns {View} */
 export function overview() {
   const stats = {
     tasks: stat("Tasks running", "#/services"),
-    services: stat("Healthy services", "#/services"),
+    services: stat("Services with problems", "#/services"),
     nodes: stat("Nodes ready", "#/nodes"),
-    cpu: stat("CPU", "#/nodes", "cpu"),
-    memory: stat("Memory", "#/nodes", "memory"),
+    cpu: stat("CPU", "#/nodes"),
+    memory: stat("Memory", "#/nodes"),
   };
-  const news = h("ul", { class: "news" });
-  const calm = h("p", { class: "calm" }, mark("good", "All services are healthy."));
-  const begin = h(
+  const [problems, events] = [allProblems(), eventList()];
+  const changing = table({ ...SERVICES, columns: SERVICES.columns.slice(0, 4) });
+  const inProgress = h("section", {}, h("h2", {}, "In progress"), changing.element);
+  const hint = h(
     "div",
     { class: "empty" },
-    "No service yet. Create one on a manager:",
+    "No services yet. Create one on a manager:",
     h("code", {}, "skep service create --name web -p 80:80 nginx"),
   );
-  const places = h("ul", { class: "places" });
-  const states = h("span", { class: "row" });
-  const events = eventList(12);
+  const cards = keyed(h("ul", { class: "nodes" }), nodeCard, (node) => node.id);
+  /** @type {Widget<State[]>} */
+  const legend = keyed(h("span", { class: "row" }), badge, (_, index) => index);
   const element = h(
     "div",
     { class: "overview" },
     h("h1", { class: "unseen" }, "Overview"),
-    h(
-      "section",
-      { class: "stats", "aria-label": "Summary" },
-      Object.values(stats).map((stat) => stat.element),
-    ),
+    h("section", { class: "stats", "aria-label": "Summary" }, ...Object.values(stats).map((stat) => stat.element)),
     h(
       "div",
       {},
-      h("section", {}, h("h2", {}, "Problems"), calm, news, begin),
-      h("section", {}, h("h2", {}, "Where tasks run", states), places),
+      problems.element,
+      inProgress,
+      h("section", {}, h("h2", {}, "Tasks by node", legend.element), cards.element),
+      hint,
     ),
     h("section", {}, h("h2", {}, "Recent events", h("a", { href: "#/events" }, "All events")), events.element),
   );
 
-  const load = () => {
-    const sum = total();
-    stats.cpu.amount(processors(sum.cpu), `of ${number(Math.round(sum.cpus / 100))}`, sum.cpus);
-    stats.memory.amount(memory(sum.memory), `of ${memory(sum.memories)}`, sum.memories);
-  };
-  const update = (changed) => {
-    load();
-    if (!changed || changed.events) events.update(swarm.events);
-    // Most of the time nothing else moves.
-    if (changed && !["nodes", "services", "tasks", "operations", "gone"].some((kind) => changed[kind])) {
-      for (const { id } of changed.loads ?? []) places.kept.get(id)?.load(swarm.nodes.get(id));
-      return;
-    }
+  const updateCounts = () => {
     const services = [...swarm.services.values()];
-    const stands = new Map(services.map((service) => [service, standing(service)]));
-    const nodes = [...swarm.nodes.values()].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-    const tasks = [...swarm.tasks.values()].filter(isAlive);
-    const isWell = (service) => ["good", "idle"].includes(stands.get(service).tone);
-    const sumOf = (count) => [...stands.values()].reduce((sum, stand) => sum + count(stand), 0);
-    stats.tasks.count(
-      sumOf((stand) => stand.running),
-      sumOf((stand) => (stand.isJob ? stand.running : stand.wanted)),
-    );
-    stats.services.count(services.filter(isWell).length, services.length);
-    stats.nodes.count(nodes.filter((node) => node.state === "ready").length, nodes.length);
-
-    const lines = [
-      ...nodes.flatMap(ofNode),
-      ...services.filter((service) => !isWell(service)).map((service) => ofService(service, stands.get(service))),
-      ...[...swarm.operations.values()].filter((operation) => operation.isFailedBackup).map(ofFailedBackup),
-      ...tasks.filter((task) => task.volumeWarning && isRunning(task)).map(ofVolumeWarning),
-    ];
-    lines.sort((a, b) => ORDER[a.tone] - ORDER[b.tone]);
-    keyed(
-      news,
-      lines,
-      (line) => line.id,
-      newsLine,
-      (line, said) => line.update(said),
-    );
-    show(calm, !lines.length && services.length > 0);
-    show(begin, !services.length);
-    const found = Map.groupBy(tasks, (task) => (isLost(task) ? "lost" : task.state));
-    const counted = [...found].sort(([, a], [, b]) => b.length - a.length);
-    keyed(
-      states,
-      counted,
-      ([word]) => word,
-      () => mark(),
-      (element, [word, [first, ...more]]) => set(element, toneOf(first), `${number(more.length + 1)} ${word}`),
-    );
-    keyed(
-      places,
-      nodes,
-      (node) => node.id,
-      place,
-      (card, node) => card.update(node),
-    );
+    const counts = services.map(countTasks);
+    const sum = (/** @type {"running" | "desired"} */ key) => counts.reduce((sum, count) => sum + count[key], 0);
+    const affected = status.report?.problems.map(({ serviceId }) => serviceId).filter(Boolean);
+    const ready = [...swarm.nodes.values()].filter((node) => node.state === "ready");
+    stats.tasks.update(number(sum("running")), number(sum("desired")));
+    stats.services.update(status.report?.hasLeader ? number(new Set(affected).size) : "?", number(services.length));
+    stats.nodes.update(number(ready.length), number(swarm.nodes.size));
+    const busy = services.filter((service) => serviceState(service)[0] === "busy");
+    changing.update(busy);
+    show(inProgress, busy.length > 0);
+    show(hint, !services.length);
+    const states = Map.groupBy([...swarm.tasks.values()].filter(isAlive).map(taskState), ([, label]) => label);
+    const groups = [...states.values()].sort((a, b) => b.length - a.length);
+    legend.update(groups.map(({ 0: [tone, label], length }) => [tone, `${number(length)} ${label}`]));
+  };
+  /** @param {Delta} [delta] */
+  const update = (delta) => {
+    const load = totalLoad();
+    stats.cpu.update(processors(load.cpu), number(Math.round(load.cpuCapacity / 100)));
+    stats.cpu.plot("cpu", load.cpuCapacity);
+    stats.memory.update(memory(load.memory), memory(load.memoryCapacity));
+    stats.memory.plot("memory", load.memoryCapacity);
+    events.update(swarm.events.slice(0, EVENTS));
+    cards.update([...swarm.nodes.values()].sort((a, b) => compare(a.name, b.name)));
+    if (!delta) problems.update();
+    // Most deltas only have loads.
+    if (!delta || delta.nodes || delta.services || delta.tasks || delta.gone) updateCounts();
   };
   return { element, update, title: "Overview" };
 }
 
-/** A number with what it is of; with `part`, also how that went lately. */
-function stat(name, address, part) {
-  const [value, rest] = [h("b"), h("span")];
-  const line = part && document.createElementNS("http://www.w3.org/2000/svg", "path");
-  const drawing = part && document.createElementNS("http://www.w3.org/2000/svg", "svg");
-  if (part) {
-    for (const [name, value] of [
-      ["viewBox", "0 0 90 24"],
-      ["preserveAspectRatio", "none"],
-      ["aria-hidden", "true"],
-    ])
-      drawing.setAttribute(name, value);
-    drawing.append(line);
-  }
-  const element = h(
-    "a",
-    { href: address },
-    h("span", {}, name),
-    h("span", { class: "value" }, value, " ", rest),
-    drawing,
+/** A figure of the summary, optionally with a sparkline. @param {string} name @param {string} href */
+function stat(name, href) {
+  const [value, total, path] = [h("b"), h("span"), svg("path")];
+  const sparkline = svg(
+    "svg",
+    { viewBox: `0 0 ${RECENT_LOADS_MAX} 24`, preserveAspectRatio: "none", "aria-hidden": "true" },
+    path,
   );
   return {
-    element,
-    count(there, wanted) {
-      text(value, number(there));
-      text(rest, `of ${number(wanted)}`);
-      attribute(element, "class", there < wanted ? "short" : "");
+    element: h("a", { href }, h("span", {}, name), h("span", { class: "value" }, value, " ", total), sparkline),
+    /** @param {string} part @param {string} whole */
+    update(part, whole) {
+      text(value, part);
+      text(total, `of ${whole}`);
     },
-    amount(used, has, whole) {
-      text(value, used);
-      text(rest, has);
-      // The last is at the right, and the highest of them has some room above.
-      const most = Math.max(whole / 50, ...swarm.past.map((sum) => sum[part])) * 1.2 || 1;
-      const first = 90 - swarm.past.length;
-      const points = swarm.past.map((sum, at) => `${first + at + 1} ${(24 - (24 * sum[part]) / most).toFixed(1)}`);
-      attribute(line, "d", points.length > 1 ? `M${points.join("L")}V24H${first + 1}Z` : "M0 24Z");
+    /** @param {"cpu" | "memory"} key @param {number} capacity */
+    plot(key, capacity) {
+      const values = swarm.recentLoads.map((load) => load[key]);
+      const top = Math.max(capacity / 50, ...values) * 1.2 || 1;
+      const left = RECENT_LOADS_MAX - values.length + 1;
+      const points = values.map((value, index) => `${left + index} ${(24 - (24 * value) / top).toFixed(1)}`);
+      attribute(path, "d", points.length > 1 && `M${points.join("L")}V24H${left}Z`);
     },
   };
 }
 
-function ofNode(node) {
-  const line = { id: node.id, name: node.name, address: `#/nodes/${node.id}`, reason: node.trouble };
-  if (node.state !== "ready") return [{ ...line, tone: "bad", word: node.state }];
-  if (node.trouble) return [{ ...line, tone: "warn", word: "has a problem" }];
-  if (node.availability !== "active")
-    return [
-      {
-        ...line,
-        tone: "warn",
-        word: node.availability === "drain" ? "drained" : "paused",
-        reason: "gets no new tasks",
-      },
-    ];
-  return [];
-}
-
-function ofService(service, { tone, word, reason, running, wanted, updated }) {
-  const isUpdate = word === "updating" || word === "rolling back" || word === "canary awaits promotion";
-  const [part, said] = isUpdate ? [updated, "updated"] : [running, "running"];
+/** @param {Task} task @returns {Widget<Task>} */
+function taskSquare(task) {
+  const element = h("i");
+  element.addEventListener("pointerover", () => (element.title = `${taskName(task)} ${taskState(task)[1]}`));
+  element.addEventListener("click", (event) => {
+    event.preventDefault();
+    location.hash = `#/tasks/${task.id}`;
+  });
   return {
-    id: service.id,
-    name: service.name,
-    address: `#/services/${service.id}`,
-    tone,
-    word,
-    reason,
-    part,
-    whole: wanted,
-    said,
+    element,
+    update(current) {
+      task = current;
+      attribute(element, "class", taskState(task)[0]);
+    },
   };
 }
 
-function ofFailedBackup({ id, kind, volume, node, destination, message }) {
-  const isOfRepository = kind === "check" || kind === "prune";
-  const host = kind === "verify" ? destination : node;
-  const name = isOfRepository ? `target ${destination}` : [volume || "swarm state", host].filter(Boolean).join(" on ");
-  const word = `${kind === "swarm backup" ? "backup" : kind} failed`;
-  return { id, name, address: "#/volumes", tone: "bad", word, reason: message.replace(`${word}: `, "") };
-}
-
-function ofVolumeWarning(task) {
-  const address = `#/services/${task.service}`;
-  return { id: task.id, name: nameOf(task), address, tone: "warn", word: "data elsewhere", reason: task.volumeWarning };
-}
-
-function newsLine() {
-  const [state, name, reason, progress] = [mark(), h("a"), h("span", { class: "reason" }), bar("Tasks")];
-  const element = h("li", {}, state, name, progress.element, reason);
-  element.update = (line) => {
-    set(state, line.tone, line.word);
-    text(name, line.name);
-    attribute(name, "href", line.address);
-    text(reason, line.reason);
-    show(progress.element, line.whole !== undefined);
-    if (line.whole !== undefined)
-      progress.update(line.part, line.whole, `${line.part} of ${line.whole} ${line.said}`, line.tone);
+/** @param {SwarmNode} node @returns {Widget<SwarmNode>} */
+function nodeCard({ id }) {
+  const href = `#/nodes/${id}`;
+  const [name, state, count] = [h("a", { href }), badge(), h("span", { class: "dim" })];
+  const [cpuBar, memoryBar] = [bar("CPU"), bar("Memory")];
+  const loads = h("div", { class: "row" }, cpuBar.element, memoryBar.element);
+  const squares = keyed(h("a", { class: "squares", href }), taskSquare, (task) => task.id);
+  /** What the squares were drawn from. @type {unknown[]} */
+  let drawn = [];
+  return {
+    element: h("li", {}, h("h3", {}, name, state.element, count), loads, squares.element),
+    update(node) {
+      const [load, [tone, label]] = [loadOf(id), nodeState(node)];
+      state.update([tone, tone === "good" ? roleOf(node) : label]);
+      cpuBar.update(load.cpu, node.nanoCpus / 1e7, `${processors(load.cpu)} CPU`);
+      memoryBar.update(load.memoryMib, node.memoryBytes / 2 ** 20, memory(load.memoryMib));
+      if (drawn[0] === node && drawn[1] === swarm.tasksByNode) return;
+      drawn = [node, swarm.tasksByNode];
+      const tasks = tasksOn(id);
+      text(name, nodeName(id));
+      text(count, many(tasks.length, "task"));
+      show(loads, node.state === "ready");
+      attribute(squares.element, "aria-label", `${many(tasks.length, "task")} on ${nodeName(id)}`);
+      squares.update(tasks);
+    },
   };
-  return element;
-}
-
-function place(node) {
-  const [state, cpu, used, there] = [mark(), bar("CPU"), bar("Memory"), squares()];
-  const [name, count] = [h("a", { href: `#/nodes/${node.id}` }), h("span", { class: "dim" })];
-  const loads = h("div", { class: "row" }, cpu.element, used.element);
-  const element = h("li", {}, h("h3", {}, name, state, count), loads, there.element);
-  element.load = (node) => {
-    const load = swarm.loads.get(node.id) ?? { cpu: 0, memoryMib: 0 };
-    cpu.update(load.cpu, node.nanoCpus / 1e7, processors(load.cpu));
-    used.update(load.memoryMib, node.memoryBytes / 2 ** 20, memory(load.memoryMib));
-  };
-  element.update = (node) => {
-    element.load(node);
-    const tasks = (swarm.ofNode.get(node.id) ?? []).filter(isAlive);
-    const word = node.state !== "ready" ? node.state : node.availability === "active" ? "" : node.availability;
-    text(name, nodeName(node.id));
-    set(state, node.state !== "ready" ? "bad" : word ? "warn" : "good", word || (node.leads ? "leads" : node.role));
-    text(count, many(tasks.length, "task"));
-    show(loads, node.state === "ready");
-    const running = tasks.filter(isRunning).length;
-    there.update(tasks, toneOf, `${many(tasks.length, "task")}, ${running} running`, `#/nodes/${node.id}`);
-  };
-  return element;
 }

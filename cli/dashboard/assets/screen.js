@@ -9,12 +9,42 @@ const BOXES = "◆▒␉␌␍␊°±␤␋┘┐┌└┼⎺⎻─⎼⎽├┤�
 /** Characters that take two places. */
 const WIDE =
   /[\u1100-\u115f\u2e80-\ua4cf\uac00-\ud7a3\uf900-\ufaff\ufe30-\ufe6f\uff00-\uff60\uffe0-\uffe6\u{1f300}-\u{1f64f}\u{1f680}-\u{1f9ff}\u{20000}-\u{3fffd}]/u;
-const JOINS = /[\p{M}\u200b-\u200f\ufe00-\ufe0f]/u;
+const JOINS = /[\p{M}\u200b-\u200f]/u;
+
+/** @typedef {typeof PLAIN} Style */
+/** @typedef {{characters: string[], styles: Style[], element?: HTMLElement, isChanged?: boolean, cursor?: number}} Line */
 
 export class Screen {
+  rows = 24;
+  columns = 80;
+  row = 0;
+  column = 0;
+  /** The margins of the scrolling region. */
+  top = 0;
+  bottom = 0;
+  /** @type {Line[]} */ lines = [];
+  /** @type {Line[]} */ past = [];
+  /**
+   * The main screen, while the alternate one is shown.
+   * @type {{lines: Line[], row: number, column: number} | undefined}
+   */
+  other;
+  /** @type {number | undefined} */ frame;
+  style = PLAIN;
+  look = { flags: /** @type {Set<string>} */ (new Set()), fg: "", bg: "" };
+  saved = { row: 0, column: 0, style: PLAIN };
+  decoder = new TextDecoder();
+  isAtEnd = true;
+  isApplication = false;
+  waits = false;
+  /** An incomplete escape sequence. */
+  rest = "";
+
+  /** @param {HTMLElement} view @param {(reply: string) => unknown} answer */
   constructor(view, answer) {
-    Object.assign(this, { view, answer, rows: 24, columns: 80, isAtEnd: true });
-    // Whoever reads above is left there.
+    this.view = view;
+    this.answer = answer;
+    // New output scrolls the view only while it is at the end.
     const note = () => (this.isAtEnd = view.scrollHeight - view.scrollTop - view.clientHeight < 24);
     view.addEventListener("scroll", note, { passive: true });
     this.reset();
@@ -23,8 +53,7 @@ export class Screen {
   reset() {
     this.decoder = new TextDecoder();
     this.isApplication = this.isPasteMarked = false;
-    this.main = this.blankScreen();
-    this.lines = this.main;
+    this.lines = this.blankScreen();
     this.other = undefined;
     this.past = [];
     this.rest = "";
@@ -38,9 +67,9 @@ export class Screen {
     this.draw();
   }
 
-  /** A line has its characters, how each looks, and its element once it was drawn. */
+  /** @returns {Line} */
   blank() {
-    return { said: [], looks: [], element: undefined };
+    return { characters: [], styles: [], element: undefined };
   }
 
   blankScreen() {
@@ -58,20 +87,22 @@ export class Screen {
     return [width / 100 || 8, whole || height || 16];
   }
 
+  /** @param {number} rows @param {number} columns */
   resize(rows, columns) {
+    /** @param {Line[]} lines @param {boolean} keeps */
     const fit = (lines, keeps) => {
       while (lines.length > rows) {
         // Empty lines below go first.
-        if (lines.length - 1 > this.row && !lines.at(-1).said.length) lines.pop();
+        if (lines.length - 1 > this.row && !lines.at(-1)?.characters.length) lines.pop();
         else {
           const gone = lines.shift();
-          if (keeps) this.keep(gone);
+          if (keeps && gone) this.keep(gone);
           this.row = Math.max(0, this.row - 1);
         }
       }
       while (lines.length < rows) lines.push(this.blank());
-      for (const line of lines.filter(({ said }) => said.length > columns)) {
-        line.said.length = line.looks.length = columns;
+      for (const line of lines.filter(({ characters }) => characters.length > columns)) {
+        line.characters.length = line.styles.length = columns;
         this.touch(line);
       }
     };
@@ -83,6 +114,7 @@ export class Screen {
     this.draw();
   }
 
+  /** @param {Uint8Array} bytes */
   write(bytes) {
     const text = this.rest + this.decoder.decode(bytes, { stream: true });
     this.rest = "";
@@ -101,7 +133,7 @@ export class Screen {
         this.control(code);
         at += 1;
       } else {
-        const character = String.fromCodePoint(text.codePointAt(at));
+        const character = String.fromCodePoint(text.codePointAt(at) ?? code);
         this.put(character);
         at += character.length;
       }
@@ -109,11 +141,12 @@ export class Screen {
     this.draw();
   }
 
+  /** @param {string} character */
   put(character) {
     if (character > "\u02ff" && JOINS.test(character)) {
       const line = this.lines[this.row];
       const before = this.waits ? this.column : this.column - 1;
-      if (line.said[before]) line.said[before] += character;
+      if (line.characters[before]) line.characters[before] += character;
       return this.touch(line);
     }
     const width = character > "\u10ff" && WIDE.test(character) ? 2 : 1;
@@ -128,24 +161,27 @@ export class Screen {
     this.fill(line, this.column);
     const drawn =
       this.isBoxes && character >= "`" && character <= "~" ? BOXES[character.charCodeAt(0) - 96] : character;
-    [line.said[this.column], line.looks[this.column]] = [drawn, this.style];
-    if (width === 2) [line.said[this.column + 1], line.looks[this.column + 1]] = ["", this.style];
+    [line.characters[this.column], line.styles[this.column]] = [drawn, this.style];
+    if (width === 2) [line.characters[this.column + 1], line.styles[this.column + 1]] = ["", this.style];
     this.touch(line);
     if (this.column + width >= this.columns) [this.column, this.waits] = [this.columns - 1, true];
     else this.column += width;
   }
 
+  /** @param {Line} line @param {number} until */
   fill(line, until) {
-    while (line.said.length < until) {
-      line.said.push(" ");
-      line.looks.push(PLAIN);
+    while (line.characters.length < until) {
+      line.characters.push(" ");
+      line.styles.push(PLAIN);
     }
   }
 
+  /** @param {Line} line */
   touch(line) {
     line.isChanged = true;
   }
 
+  /** @param {number} code */
   control(code) {
     if (code === 8) this.move(this.row, this.column - 1);
     else if (code === 9) this.move(this.row, (Math.floor(this.column / 8) + 1) * 8);
@@ -155,6 +191,7 @@ export class Screen {
     else if (code === 15) this.isBoxes = false;
   }
 
+  /** @param {number} row @param {number} column */
   move(row, column) {
     this.row = Math.max(0, Math.min(this.rows - 1, row));
     this.column = Math.max(0, Math.min(this.columns - 1, column));
@@ -167,7 +204,7 @@ export class Screen {
     else this.row = Math.min(this.rows - 1, this.row + 1);
   }
 
-  /** Moves the lines between the margins up, or down by less than nothing. */
+  /** Moves the lines between the margins up, or down if `count` is negative. @param {number} count */
   scroll(count, top = this.top) {
     for (; count > 0; count -= 1) {
       const [gone] = this.lines.splice(top, 1);
@@ -180,12 +217,17 @@ export class Screen {
     }
   }
 
+  /** @param {Line} line */
   keep(line) {
     this.past.push(line);
-    if (this.past.length > PAST_MAX) this.past.shift().element?.remove();
+    if (this.past.length > PAST_MAX) this.past.shift()?.element?.remove();
   }
 
-  /** Carries out the sequence at `at`; its length, or 0 while it is not whole. */
+  /**
+   * Carries out the sequence at `at`; its length, or 0 while it is not whole.
+   * @param {string} text
+   * @param {number} at
+   */
   escape(text, at) {
     const kind = text[at + 1];
     if (!kind) return 0;
@@ -209,8 +251,10 @@ export class Screen {
     if (kind === "7") this.save();
     else if (kind === "8") this.restore();
     else if (kind === "D") this.feed();
-    else if (kind === "E") [this.column] = [0, this.feed()];
-    else if (kind === "M") this.row === this.top ? this.scroll(-1) : this.move(this.row - 1, this.column);
+    else if (kind === "E") {
+      this.feed();
+      this.column = 0;
+    } else if (kind === "M") this.row === this.top ? this.scroll(-1) : this.move(this.row - 1, this.column);
     else if (kind === "c") this.reset();
     return 2;
   }
@@ -224,6 +268,7 @@ export class Screen {
     this.style = this.saved.style;
   }
 
+  /** @param {string} final @param {number[]} numbers @param {string} mark */
   sequence(final, numbers, mark) {
     const [first, second] = numbers;
     // What is moved further is gone in any case: a program must not keep the page busy with a number.
@@ -276,7 +321,7 @@ export class Screen {
       case "T":
         return this.scroll(-count);
       case "m":
-        return this.dress(numbers);
+        return this.setStyle(numbers);
       case "r": {
         const bottom = Math.min(second || this.rows, this.rows) - 1;
         if (count - 1 >= bottom) return undefined;
@@ -295,7 +340,7 @@ export class Screen {
     return undefined;
   }
 
-  /** Removes lines here without keeping them above. */
+  /** Removes lines here without keeping them above. @param {number} count */
   drop(count) {
     for (; count > 0; count -= 1) {
       this.lines.splice(this.row, 1);
@@ -303,10 +348,11 @@ export class Screen {
     }
   }
 
+  /** @param {Line} line @param {<T>(cells: T[], blank: T) => unknown} change */
   shift(line, change) {
     this.fill(line, this.column);
-    change(line.said, " ");
-    change(line.looks, this.background());
+    change(line.characters, " ");
+    change(line.styles, this.background());
     this.touch(line);
   }
 
@@ -314,16 +360,17 @@ export class Screen {
     return this.style.bg ? { ...PLAIN, bg: this.style.bg } : PLAIN;
   }
 
+  /** @param {Line} line */
   eraseLine(line, how = 0, column = this.column) {
     const [from, to] = [how === 0 ? column : 0, how === 1 ? column + 1 : this.columns];
     const style = this.background();
     this.fill(line, from);
-    if (to >= line.said.length && style === PLAIN)
-      line.said.length = line.looks.length = Math.min(from, line.said.length);
+    if (to >= line.characters.length && style === PLAIN)
+      line.characters.length = line.styles.length = Math.min(from, line.characters.length);
     else {
       this.fill(line, to);
-      line.said.fill(" ", from, to);
-      line.looks.fill(style, from, to);
+      line.characters.fill(" ", from, to);
+      line.styles.fill(style, from, to);
     }
     this.touch(line);
   }
@@ -340,6 +387,7 @@ export class Screen {
     });
   }
 
+  /** @param {number} mode @param {boolean} isOn */
   mode(mode, isOn) {
     if (mode === 1) this.isApplication = isOn;
     else if (mode === 7) this.wraps = isOn;
@@ -349,7 +397,7 @@ export class Screen {
       if (isOn) {
         this.other = { lines: this.lines, row: this.row, column: this.column };
         this.lines = this.blankScreen();
-      } else {
+      } else if (this.other) {
         this.lines = this.other.lines;
         this.move(this.other.row, this.other.column);
         this.other = undefined;
@@ -358,8 +406,10 @@ export class Screen {
     }
   }
 
-  dress(numbers) {
+  /** @param {number[]} numbers */
+  setStyle(numbers) {
     const { flags } = this.look;
+    /** @type {Record<number, string>} */
     const names = { 1: "bold", 2: "faint", 3: "italic", 4: "under", 7: "turned", 9: "struck" };
     for (let at = 0; at < numbers.length; at += 1) {
       const number = numbers[at];
@@ -380,16 +430,18 @@ export class Screen {
       }
     }
     const { fg, bg } = this.look;
-    this.style = flags.has("turned") ? { fg: bg || "var(--paper)", bg: fg || "var(--ink)" } : { fg, bg };
-    this.style.class = [...flags].filter((flag) => flag !== "turned").join(" ");
+    const colours = flags.has("turned") ? { fg: bg || "var(--paper)", bg: fg || "var(--ink)" } : { fg, bg };
+    this.style = { ...colours, class: [...flags].filter((flag) => flag !== "turned").join(" ") };
     if (!fg && !bg && !flags.size) this.style = PLAIN;
   }
 
-  /** Shows what has changed, once for all that comes before the next picture. */
+  /** Draws the changed lines, at most once per frame. */
   draw() {
     this.frame ??= requestAnimationFrame(() => {
       this.frame = undefined;
       this.place(this.other ? this.lines : this.past.concat(this.lines));
+      // Lines can scroll off the screen before their first frame.
+      for (const line of this.past) if (line.element && (line.isChanged || line.cursor !== -1)) this.paint(line, -1);
       this.lines.forEach((line, row) => {
         const cursor = this.isShown && row === this.row ? this.column : -1;
         if (line.isChanged || line.cursor !== cursor) this.paint(line, cursor);
@@ -398,7 +450,9 @@ export class Screen {
     });
   }
 
+  /** @param {Line[]} lines */
   place(lines) {
+    /** @type {Set<Element>} */
     const shown = new Set(lines.map((line) => (line.element ??= this.begin(line))));
     for (const element of [...this.view.children]) if (!shown.has(element)) element.remove();
     let next = this.view.firstElementChild;
@@ -408,23 +462,25 @@ export class Screen {
     }
   }
 
+  /** @param {Line} line */
   begin(line) {
     this.touch(line);
     return h("div");
   }
 
-  /** A line in pieces that look the same. */
+  /** A line in pieces that look the same. @param {Line} line @param {number} cursor */
   paint(line, cursor) {
     [line.isChanged, line.cursor] = [false, cursor];
+    /** @type {{text: string, look: Style, isCursor: boolean}[]} */
     const pieces = [];
-    const length = Math.max(line.said.length, cursor + 1);
+    const length = Math.max(line.characters.length, cursor + 1);
     for (let at = 0; at < length; at += 1) {
-      const [character, look] = [line.said[at] ?? " ", line.looks[at] ?? PLAIN];
+      const [character, look] = [line.characters[at] ?? " ", line.styles[at] ?? PLAIN];
       const last = pieces.at(-1);
       if (last && last.look === look && at !== cursor && !last.isCursor) last.text += character;
       else pieces.push({ text: character, look, isCursor: at === cursor });
     }
-    line.element.replaceChildren(
+    line.element?.replaceChildren(
       ...pieces.map(({ text, look, isCursor }) => {
         if (look === PLAIN && !isCursor) return document.createTextNode(text);
         const piece = h("span", { class: `${look.class}${isCursor ? " cursor" : ""}` || false }, text || " ");
@@ -436,7 +492,11 @@ export class Screen {
   }
 }
 
-/** One of 256 colours, or any: with how many numbers it took. */
+/**
+ * One of 256 colours, or any: with how many numbers it took.
+ * @param {number[]} input
+ * @returns {[string, number]}
+ */
 function extended([kind, first = 0, second = 0, third = 0]) {
   if (kind === 2) return [`rgb(${first} ${second} ${third})`, 4];
   if (kind !== 5) return ["", 0];
@@ -448,6 +508,7 @@ function extended([kind, first = 0, second = 0, third = 0]) {
         .join(" ")})`,
       2,
     ];
+  /** @param {number} size */
   const part = (size) => [0, 95, 135, 175, 215, 255][Math.floor((first - 16) / size) % 6];
   return [`rgb(${part(36)} ${part(6)} ${part(1)})`, 2];
 }

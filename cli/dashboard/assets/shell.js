@@ -1,8 +1,9 @@
 // A terminal in the container of a task.
 import { h, text } from "./dom.js";
-import { asKnown } from "./feed.js";
+import { withToken } from "./http.js";
 import { Screen } from "./screen.js";
 
+/** @type {Record<string, string | undefined>} */
 const KEYS = {
   ArrowUp: "A",
   ArrowDown: "B",
@@ -28,7 +29,11 @@ const KEYS = {
   F12: "24~",
 };
 
-/** What a key sends; undefined where it is typed as text. */
+/**
+ * What a key sends; undefined where it is typed as text.
+ * @param {KeyboardEvent} input
+ * @param {boolean} isApplication
+ */
 export function keyOf({ key, ctrlKey, altKey, shiftKey, metaKey }, isApplication) {
   if (metaKey) return undefined;
   const code = KEYS[key];
@@ -50,6 +55,7 @@ export function keyOf({ key, ctrlKey, altKey, shiftKey, metaKey }, isApplication
   return key.length === 1 && altKey ? `\x1b${key}` : undefined;
 }
 
+/** @param {string} id @returns {Panel} */
 export function shell(id) {
   const view = h("div", { class: "screen", role: "log", "aria-label": "Output" });
   const input = h("textarea", {
@@ -62,7 +68,7 @@ export function shell(id) {
     "aria-describedby": "leave",
   });
   const state = h("span", { class: "dim", role: "status" }, "Connecting");
-  const again = h("button", { type: "button", hidden: true, on: { click: () => connect() } }, "Another shell");
+  const again = h("button", { type: "button", hidden: true, on: { click: () => connect() } }, "New shell");
   const tools = h(
     "div",
     { class: "row" },
@@ -77,11 +83,13 @@ export function shell(id) {
     h("div", { class: "terminal" }, view, input),
   );
   const bytes = new TextEncoder();
+  /** @type {WebSocket | undefined} */
   let socket;
+  /** @param {string} typed */
   const send = (typed) => socket?.readyState === WebSocket.OPEN && typed && socket.send(bytes.encode(typed));
   const screen = new Screen(view, send);
 
-  /** As many characters as there is room for. */
+  /** The rows and columns that fit. */
   const size = () => {
     const [width, height] = screen.cell();
     const { clientWidth, clientHeight } = view;
@@ -102,8 +110,8 @@ export function shell(id) {
     screen.reset();
     screen.resize(rows, columns);
     again.hidden = true;
-    let end = "The connection is lost";
-    const address = asKnown(`/tasks/${id}/shell?rows=${rows}&columns=${columns}`);
+    let end = "Connection lost";
+    const address = withToken(`/tasks/${id}/shell?rows=${rows}&columns=${columns}`);
     const own = new WebSocket(`${location.protocol.replace("http", "ws")}//${location.host}${address}`);
     own.binaryType = "arraybuffer";
     own.onopen = () => {
@@ -112,8 +120,8 @@ export function shell(id) {
     };
     own.onmessage = ({ data }) => {
       if (typeof data !== "string") return screen.write(new Uint8Array(data));
-      const said = JSON.parse(data);
-      end = said.failed ? `Cannot open a shell: ${said.failed}` : `The shell has ended with code ${said.ended}`;
+      const result = JSON.parse(data);
+      end = result.failed ? `Cannot open a shell: ${result.failed}` : `The shell exited with code ${result.ended}`;
     };
     own.onclose = () => {
       if (socket !== own) return;
@@ -127,7 +135,7 @@ export function shell(id) {
     if (event.isComposing || (event.key === "Tab" && event.shiftKey)) return;
     // Copying and pasting are the browser's.
     if (event.ctrlKey && event.shiftKey && "CV".includes(event.key.toUpperCase())) return;
-    if (event.ctrlKey && event.key === "c" && !getSelection().isCollapsed) return;
+    if (event.ctrlKey && event.key === "c" && !getSelection()?.isCollapsed) return;
     const typed = keyOf(event, screen.isApplication);
     if (typed === undefined) return;
     event.preventDefault();
@@ -135,7 +143,7 @@ export function shell(id) {
     send(typed);
   });
   input.addEventListener("input", (event) => {
-    if (event.isComposing) return;
+    if (event instanceof InputEvent && event.isComposing) return;
     send(input.value.replaceAll("\n", "\r"));
     input.value = "";
   });
@@ -145,11 +153,11 @@ export function shell(id) {
   });
   input.addEventListener("paste", (event) => {
     event.preventDefault();
-    const pasted = event.clipboardData.getData("text").replaceAll(/\r?\n/g, "\r");
+    const pasted = (event.clipboardData?.getData("text") ?? "").replaceAll(/\r?\n/g, "\r");
     send(screen.isPasteMarked ? `\x1b[200~${pasted}\x1b[201~` : pasted);
   });
-  // What is selected can be copied; a mere click is for typing.
-  view.addEventListener("mouseup", () => getSelection().isCollapsed && input.focus());
+  // A click focuses the input, unless it selects text.
+  view.addEventListener("mouseup", () => getSelection()?.isCollapsed && input.focus());
   requestAnimationFrame(() => {
     watching.observe(view);
     connect();

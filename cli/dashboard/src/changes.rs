@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use crate::failure::Result;
 use crate::{AppState, shell};
 
-const READ_ONLY_MESSAGE: &str = "this dashboard only shows the swarm: start it with --allow-changes to change it";
+const READ_ONLY_MESSAGE: &str = "this dashboard is read-only: start it with --allow-changes to change the swarm";
 
 pub(crate) fn routes(may_change: bool) -> Router<AppState> {
     Router::new()

@@ -127,7 +127,8 @@ pub(crate) async fn enforce_access_control(State(guard): State<Arc<Guard>>, requ
         (header::CONTENT_SECURITY_POLICY, CSP_HEADER),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
-        (header::CACHE_CONTROL, "no-cache"),
+        // Revealed variables must not reach the browser's disk.
+        (header::CACHE_CONTROL, "no-store"),
     ] {
         answer.headers_mut().insert(name, HeaderValue::from_static(value));
     }

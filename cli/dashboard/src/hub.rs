@@ -37,7 +37,7 @@ const EVENT_HISTORY: SignedDuration = SignedDuration::from_hours(1);
 
 pub(crate) struct Hub {
     engine: Engine,
-    picture: Mutex<Snapshot>,
+    snapshot: Mutex<Snapshot>,
     /// Sent under the snapshot's lock, so that a new subscriber misses nothing.
     news: broadcast::Sender<Bytes>,
     arrived: Notify,
@@ -47,7 +47,7 @@ impl Hub {
     pub(crate) fn new(engine: Engine, may_change: bool) -> Self {
         let about = DashboardInfo { manager: hostname(), version: VERSION, may_change };
         let (news, _) = broadcast::channel(BROADCAST_CAPACITY);
-        Self { engine, picture: Mutex::new(Snapshot::new(about)), news, arrived: Notify::new() }
+        Self { engine, snapshot: Mutex::new(Snapshot::new(about)), news, arrived: Notify::new() }
     }
 
     /// The event stream for one page. Dropping it unsubscribes.
@@ -55,28 +55,28 @@ impl Hub {
         self: Arc<Self>,
     ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
         let (first, news) = {
-            let picture = self.lock_snapshot();
-            (picture.encode_full_update(), self.news.subscribe())
+            let snapshot = self.lock_snapshot();
+            (snapshot.encode_full_update(), self.news.subscribe())
         };
         self.arrived.notify_one();
         stream::unfold((self, first, news), async |(hub, first, mut news)| {
-            let said = match first {
+            let message = match first {
                 Some(first) => first,
                 None => hub.receive_next_update(&mut news).await?,
             };
-            Some((Ok(said), (hub, None, news)))
+            Some((Ok(message), (hub, None, news)))
         })
     }
 
     async fn receive_next_update(&self, news: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
         loop {
             match news.recv().await {
-                Ok(said) => return Some(said),
+                Ok(message) => return Some(message),
                 Err(RecvError::Closed) => return None,
                 Err(RecvError::Lagged(_)) => {
-                    let picture = self.lock_snapshot();
+                    let snapshot = self.lock_snapshot();
                     *news = self.news.subscribe();
-                    if let Some(whole) = picture.encode_full_update() {
+                    if let Some(whole) = snapshot.encode_full_update() {
                         return Some(whole);
                     }
                 }
@@ -111,6 +111,8 @@ impl Hub {
             if let Err(error) = self.watch_swarm().await {
                 let reason = chain_of(&error);
                 tracing::debug!(reason, "swarm watch failed; retrying");
+                // A page that opens now must not get the old snapshot as current.
+                self.lock_snapshot().reset();
                 // There may be no subscribers.
                 self.news.send(encode_sse_event("trouble", &json!({ "message": reason }))).ok();
             }
@@ -120,10 +122,10 @@ impl Hub {
 
     /// Forwards updates from the managers to the pages.
     async fn watch_swarm(&self) -> Result<()> {
-        let mut told = self.open_watch_streams().await?;
+        let mut updates = self.open_watch_streams().await?;
         // Past events are sent again, too.
         self.lock_snapshot().reset();
-        while let Some(news) = told.next().await {
+        while let Some(news) = updates.next().await {
             self.lock_snapshot().apply_swarm_update(news?);
             // Send the first snapshot without delay.
             let due = if self.lock_snapshot().needs_full_broadcast() {
@@ -132,11 +134,11 @@ impl Hub {
                 Instant::now() + BATCH_INTERVAL
             };
             // Cancel safe: an update is either received whole or stays in the stream.
-            while let Ok(Some(news)) = timeout_at(due, told.next()).await {
+            while let Ok(Some(news)) = timeout_at(due, updates.next()).await {
                 self.lock_snapshot().apply_swarm_update(news?);
             }
-            let mut picture = self.lock_snapshot();
-            if let Some(news) = picture.pending_changes() {
+            let mut snapshot = self.lock_snapshot();
+            if let Some(news) = snapshot.pending_changes() {
                 self.news.send(news).ok();
             }
         }
@@ -161,7 +163,7 @@ impl Hub {
     }
 
     fn lock_snapshot(&self) -> MutexGuard<'_, Snapshot> {
-        self.picture.lock().unwrap_or_else(PoisonError::into_inner)
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

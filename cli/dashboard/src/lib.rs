@@ -1,14 +1,14 @@
 //! The web dashboard: a live view of the swarm, with optional actions that change it.
 //!
 //! ```text
-//! managers ──one watch──→ hub → picture: what differs ──server-sent events──→ pages
-//! page → guard: who, from where → changes, a shell, logs → managers
+//! managers ──one watch──→ hub → snapshot and deltas ──server-sent events──→ pages
+//! page → guard → status, specs, usage, logs, changes, a shell → managers
 //! ```
 //!
 //! Invariants:
-//! - **The managers are not queried while no page is open**, and all pages share one watch: a page costs only the
-//!   changes sent to it.
-//! - Without `--allow-changes`, the server rejects changes, whatever the page shows.
+//! - **The managers are not queried while no page is open**, and all pages share one watch and one status request.
+//! - Only the leader decides what is a problem. Without its current report, a page shows nothing in green.
+//! - Without `--allow-changes`, the server rejects changes and reveals no variables, whatever the page shows.
 //! - The page loads nothing from other origins, and other origins get nothing from it.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
@@ -17,12 +17,16 @@ mod assets;
 mod certificate;
 mod changes;
 mod failure;
+mod fields;
 mod guard;
 mod http_routes;
 mod hub;
 mod logs;
 mod shell;
 mod snapshot;
+mod specs;
+mod status;
+mod usage;
 mod volumes;
 
 pub use certificate::{Certificate, CertificateError};
@@ -62,7 +66,9 @@ pub struct Dashboard {
 #[derive(Clone)]
 struct AppState {
     engine: Engine,
+    may_change: bool,
     hub: Arc<Hub>,
+    status: Arc<status::StatusCache>,
     stopping: CancellationToken,
 }
 
@@ -73,58 +79,70 @@ struct AppState {
 pub async fn serve(
     dashboard: Dashboard,
     listening: Listening,
-    terms: &ServeOptions,
+    options: &ServeOptions,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let Dashboard { engine, may_change, token } = dashboard;
     let run_root = engine.roots().run_root.clone();
     let hub = Arc::new(Hub::new(engine.clone(), may_change));
-    let served = AppState { engine, hub: Arc::clone(&hub), stopping: CancellationToken::new() };
-    let stopping = served.stopping.clone();
+    let state = AppState {
+        engine,
+        may_change,
+        hub: Arc::clone(&hub),
+        status: Arc::default(),
+        stopping: CancellationToken::new(),
+    };
+    let stopping = state.stopping.clone();
     // The pages' streams would never end by themselves.
     let stop = async {
         stop.await;
         stopping.cancel();
     };
-    let router = routes(served, may_change)
-        .layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
-    let mut serving = pin!(skep_api::serve_pages(router, vec![listening], terms, &run_root, stop));
+    let router = routes(state).layer(from_fn_with_state(Arc::new(Guard::new(token)), guard::enforce_access_control));
+    let mut serving = pin!(skep_api::serve_pages(router, vec![listening], options, &run_root, stop));
     // Cancel safe: the hub never returns, and is not needed once the server has stopped.
     tokio::select! {
-        served = &mut serving => served,
+        result = &mut serving => result,
         () = hub.watch_while_pages_open() => Ok(()),
     }
 }
 
-fn routes(served: AppState, may_change: bool) -> Router {
+fn routes(state: AppState) -> Router {
     Router::new()
         .route("/feed", get(stream_swarm_updates))
         .route("/logs/{id}", get(logs::stream_service_or_task_logs))
+        .route("/status", get(status::get_status))
+        .route("/nodes/{id}/usage", get(usage::get_node_usage))
+        .route("/services/{id}/usage", get(usage::get_service_usage))
+        .route("/services/{id}/spec", get(specs::get_service_spec))
+        .route("/stacks/{name}/releases", get(specs::list_releases))
+        .route("/stacks/{name}/diff/{from}/{to}", get(specs::diff_releases))
+        .route("/stacks/{name}/logs", get(logs::stream_stack_logs))
         .route("/routes", get(http_routes::list_routes))
         .route("/volumes", get(volumes::list_volumes))
-        .merge(changes::routes(may_change))
+        .merge(changes::routes(state.may_change))
         .fallback(assets::serve_asset)
-        .with_state(served)
+        .with_state(state)
 }
 
 /// `GET /feed`: a snapshot of the swarm, then its changes.
-async fn stream_swarm_updates(State(served): State<AppState>) -> Response {
-    sse_response(served.hub.subscribe_to_updates(), served.stopping)
+async fn stream_swarm_updates(State(state): State<AppState>) -> Response {
+    sse_response(state.hub.subscribe_to_updates(), state.stopping)
 }
 
 /// A server-sent events response.
-fn sse_response<S, E>(news: S, stopping: CancellationToken) -> Response
+fn sse_response<S, E>(events: S, stopping: CancellationToken) -> Response
 where
     S: Stream<Item = Result<Bytes, E>> + Send + 'static,
     E: Into<BoxError> + 'static,
 {
-    let news = news.take_until(stopping.cancelled_owned());
-    ([(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"))], Body::from_stream(news)).into_response()
+    let events = events.take_until(stopping.cancelled_owned());
+    ([(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"))], Body::from_stream(events)).into_response()
 }
 
 /// Encodes one server-sent event.
-fn encode_sse_event(name: &str, said: &impl Serialize) -> Bytes {
+fn encode_sse_event(name: &str, data: &impl Serialize) -> Bytes {
     // JSON has no line breaks of its own.
-    let said = serde_json::to_string(said).unwrap_or_default();
-    format!("event: {name}\ndata: {said}\n\n").into()
+    let data = serde_json::to_string(data).unwrap_or_default();
+    format!("event: {name}\ndata: {data}\n\n").into()
 }

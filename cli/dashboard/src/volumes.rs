@@ -32,25 +32,12 @@ pub(crate) struct OperationLine {
     pub(crate) bytes: u64,
     /// Milliseconds since 1970.
     pub(crate) time: i64,
-    pub(crate) is_failed_backup: bool,
 }
 
 impl From<Operation> for OperationLine {
     fn from(operation: Operation) -> Self {
-        let Operation { id, kind, volume, node, destination, state, message, bytes, time, is_failed_backup, .. } =
-            operation;
-        Self {
-            id,
-            kind,
-            volume,
-            node,
-            destination,
-            state,
-            message,
-            bytes,
-            time: time.as_millisecond(),
-            is_failed_backup,
-        }
+        let Operation { id, kind, volume, node, destination, state, message, bytes, time, .. } = operation;
+        Self { id, kind, volume, node, destination, state, message, bytes, time: time.as_millisecond() }
     }
 }
 

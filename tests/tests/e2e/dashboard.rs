@@ -1,7 +1,8 @@
-//! The swarm in a browser: who may see it, what comes as it happens, and who may change it.
+//! The swarm in a browser: access control, live updates, problems, specs, logs and changes.
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use skep_tests::api::{client, finish, script};
 use skep_tests::program::{self, Followed};
 use skep_tests::swarm::{self, wait_running};
@@ -36,6 +37,21 @@ fn ask(node: &Node, arguments: &[&str]) -> (String, String) {
     (status.to_owned(), body.to_owned())
 }
 
+/// Requests `path` from the dashboard that has printed `address`.
+#[track_caller]
+fn get(node: &Node, address: &str, path: &str) -> (String, String) {
+    let (base, token) = address.split_once("?token=").unwrap();
+    ask(node, &["-H", &format!("Authorization: Bearer {token}"), &format!("{base}{path}")])
+}
+
+#[track_caller]
+fn wait_for_body(node: &Node, address: &str, path: &str, expected: &str) -> String {
+    wait_until(Duration::from_secs(90), expected, || {
+        let (_, body) = get(node, address, path);
+        if body.contains(expected) { Ok(body) } else { Err(body) }
+    })
+}
+
 #[test]
 fn a_dashboard_shows_the_swarm_to_whom_it_should_and_changes_nothing_unasked() {
     let lab = with_web();
@@ -45,7 +61,7 @@ fn a_dashboard_shows_the_swarm_to_whom_it_should_and_changes_nothing_unasked() {
     assert!(place.starts_with("https://"), "{address}");
     let known = format!("Authorization: Bearer {token}");
     assert!(ask(node, &[&address]).1.contains("<title>skep</title>"));
-    for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes", "routes"] {
+    for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes", "routes", "status", "services/web/spec"] {
         let (status, said) = ask(node, &[&format!("{place}{unknown}")]);
         assert!(status == "401" && said.contains("skep dashboard"), "{status} {said}");
     }
@@ -132,17 +148,18 @@ fn volumes_and_their_problems_are_served() {
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
     let url = |path: &str| address.replace("?token=", &format!("{path}?token="));
-    for expected in ["\"isFailedBackup\":true", "\"volumeWarning\":"] {
+    wait_for_body(node, &address, "status", "backup-failed");
+    for expected in ["<u>broken", "\"volumeWarning\":"] {
         let mut feed = Followed::start(node.namespace.command().args(["curl", "-skN", &url("feed")])).unwrap();
         feed.until(expected);
         feed.stop();
     }
     let (status, body) = ask(node, &[&url("volumes")]);
     assert_eq!(status, "200", "{body}");
-    let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let answer: Value = serde_json::from_str(&body).unwrap();
     let volume = answer["Volumes"].as_array().unwrap().iter().find(|volume| volume["Node"] == "node2").unwrap();
     assert!(volume["Name"] == "data" && volume["Slots"][0] == "db.1" && volume["Size"].is_u64(), "{body}");
-    assert_eq!(answer["Warnings"], serde_json::json!([]));
+    assert_eq!(answer["Warnings"], json!([]));
     let rollback = ["-H", "Content-Type: application/json", "-d", "{\"step\":\"roll_back\"}", &url("services/db/step")];
     let (status, body) = ask(node, &rollback);
     assert!(status == "200" && body.contains("left behind"), "{status} {body}");
@@ -170,10 +187,85 @@ fn routes_and_their_errors_are_served() {
         let (_, body) = ask(node, &[&address.replace("?token=", "routes?token=")]);
         if body.contains("<u>broken") { Ok(body) } else { Err(body) }
     });
-    let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let answer: Value = serde_json::from_str(&body).unwrap();
     let route = answer["Routes"].as_array().unwrap().iter().find(|route| route["Name"] == "shop.localhost").unwrap();
     assert!(route["Service"] == "shop" && route["Port"] == 8080 && route["TLS"] == "internal", "{body}");
     assert!(answer["Warnings"].to_string().contains("--proxy on"), "{body}");
+    serving.stop();
+}
+
+/// The stack `shop` has two releases, which differ in a variable and a config. The job `migrate` has failed.
+fn with_stack() -> Lab {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let file = lab.directory().join("shop.yaml");
+    for release in 1..=2 {
+        let service = json!({
+            "image": "busybox",
+            "init": true,
+            "command": ["sh", "-c", format!("seq 3000; echo '<u>Order {release}'; exec sleep 1000")],
+            "environment": { "PASSWORD": format!("<u>s3cret-{release}") },
+            "configs": ["settings"],
+            "volumes": ["data:/data"],
+            "deploy": { "update_config": { "monitor": "1s" } },
+        });
+        let configs = json!({ "settings": { "content": format!("s3cret-config-{release}") } });
+        let stack = json!({ "services": { "web": service }, "volumes": { "data": {} }, "configs": configs });
+        std::fs::write(&file, stack.to_string()).unwrap();
+        let message = format!("<u>version {release}");
+        node.skep(&["stack", "deploy", "--detach=false", "--message", &message, "-c", file.to_str().unwrap(), "shop"])
+            .ok();
+    }
+    let job = "service create -d --name migrate --mode replicated-job --restart-condition none busybox false";
+    node.skep(&job.split(' ').collect::<Vec<_>>()).ok();
+    lab
+}
+
+#[test]
+fn variables_are_sent_only_on_request_and_never_when_read_only() {
+    let lab = with_stack();
+    let node = lab.node(1);
+    for may_change in [false, true] {
+        let (serving, address) =
+            serve(node, &["--listen", "tcp://127.0.0.1:0", &format!("--allow-changes={may_change}")]);
+        for path in ["services/shop_web/spec", "stacks/shop/diff/1/2"] {
+            let body = wait_for_body(node, &address, path, "Env.PASSWORD");
+            assert!(!body.contains("s3cret"), "{body}");
+            let (status, body) = get(node, &address, &format!("{path}?reveal=true"));
+            assert_eq!(status, if may_change { "200" } else { "403" }, "{body}");
+            assert_eq!(body.contains("s3cret-2"), may_change, "{body}");
+        }
+        assert!(!wait_for_body(node, &address, "stacks/shop/releases", "<u>version 2").contains("s3cret"));
+        assert_eq!(get(node, &address, "stacks/shop/diff/1/9").0, "404");
+        serving.stop();
+    }
+}
+
+#[test]
+fn problems_and_log_searches_are_served() {
+    let lab = with_stack();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let wait_for = |path, expected| wait_for_body(node, &address, path, expected);
+    let status: Value = serde_json::from_str(&wait_for("status", "job-failed")).unwrap();
+    let job = node.skep(&["service", "inspect", "--format", "{{.ID}}", "migrate"]).ok();
+    assert_eq!(status["services"][&job]["state"], "failed", "{status}");
+    wait_for("status", "usedBytes");
+
+    for path in ["stacks/shop/logs?grep=order", "logs/shop_web?grep=order"] {
+        let body = wait_for(path, "Order 2");
+        assert_eq!(body.matches("\"name\":\"shop_web.1\"").count(), 2, "{body}");
+    }
+    let body = wait_for("stacks/shop/logs?grep=.", "Only the newest 5000");
+    assert!(body.contains("Order 2") && body.matches("shop_web.1").count() == 5000);
+    assert_eq!(wait_for("logs/shop_web?until=2020-01-01T00:00:00Z", "end").trim(), "event: end\ndata: null");
+    wait_for("logs/shop_web?grep=(", "event: failure");
+
+    // The last report is not served once the agent cannot confirm it.
+    node.skep(&["swarm", "leave", "--force"]).ok();
+    wait_for("status", "\"message\":");
+    assert_eq!(get(node, &address, "status").0, "503");
     serving.stop();
 }
 
@@ -191,23 +283,27 @@ mod extended {
         check_view(&with_routes(), "routes");
     }
 
-    fn check_view(lab: &Lab, view: &str) {
-        let node = lab.node(1);
-        let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
-        let mut command = node.namespace.command();
-        command.arg("node").arg(script("dashboard.js")).args([&address, view]);
-        command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
-        assert!(finish(&mut command).ok().ends_with("ok"));
-        serving.stop();
+    #[test]
+    fn a_browser_follows_and_changes_the_swarm() {
+        check_view(&with_web(), "changes");
     }
 
     #[test]
-    fn a_browser_follows_and_changes_the_swarm() {
-        let lab = with_web();
+    fn a_browser_shows_specs_releases_charts_and_log_searches() {
+        check_view(&with_stack(), "stack");
+    }
+
+    #[test]
+    fn a_browser_shows_nothing_in_green_while_the_agent_hangs() {
+        check_view(&with_web(), "stale");
+    }
+
+    fn check_view(lab: &Lab, view: &str) {
         let node = lab.node(1);
-        let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
+        let changes = format!("--allow-changes={}", ["changes", "stack"].contains(&view));
+        let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", &changes]);
         let mut command = node.namespace.command();
-        command.arg("node").arg(script("dashboard.js")).arg(address);
+        command.arg("node").arg(script("dashboard.js")).args([&address, view, &node.agents()[0].to_string()]);
         command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
         assert!(finish(&mut command).ok().ends_with("ok"));
         serving.stop();

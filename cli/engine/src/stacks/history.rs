@@ -81,6 +81,29 @@ impl Swarm {
     }
 }
 
+/// A release's state as `stack history` shows it.
+pub fn release_state_name(state: ReleaseState) -> &'static str {
+    match state {
+        ReleaseState::Running => "running",
+        ReleaseState::Succeeded => "succeeded",
+        ReleaseState::Failed => "failed",
+        ReleaseState::RollingBack => "rolling back",
+        ReleaseState::RolledBack => "rolled back",
+        ReleaseState::Superseded => "superseded",
+    }
+}
+
+/// Why a release and its rollback have failed; empty if neither has.
+pub fn describe_release_failures(release: &Release) -> String {
+    let failures = [("", &release.failure), ("the rollback failed: ", &release.rollback_failure)];
+    let texts = failures.into_iter().filter_map(|(prefix, failure)| {
+        let failure = failure.as_ref()?;
+        let separator = if failure.service.is_empty() { "" } else { ": " };
+        Some(format!("{prefix}{}{separator}{}", failure.service, failure.cause))
+    });
+    Vec::from_iter(texts).join("; ")
+}
+
 /// Whether the leader still changes services for a release.
 fn is_unfinished(release: &Release) -> bool {
     matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)

@@ -67,6 +67,7 @@ use crate::services::compare::PinnedImage;
 #[allow(deprecated)]
 pub use self::deploy::Told;
 pub use self::deploy::{Deployed, StartedRelease, StepNotice};
+pub use self::history::{describe_release_failures, release_state_name};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
 pub use self::remove::RemovedStack;
 pub use self::rollback::RollBackStack;

@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use serde::Serialize;
 use skep_cluster::api::{
-    ContainerHealth, Network, Node, PortConfig, PublishMode, Service, ServiceSpec, Task, UpdateState,
+    ContainerHealth, Network, Node, NodeState, PortConfig, PublishMode, Service, ServiceSpec, Task, UpdateState,
     WatchSwarmResponse, service_spec,
 };
 
@@ -44,7 +44,7 @@ pub struct NodeLine {
     pub name: String,
     /// `manager` or `worker`.
     pub role: &'static str,
-    /// `ready`, `down`, …
+    /// `ready`, `down`, …; `unready` if it is connected but cannot take tasks.
     pub state: &'static str,
     /// `active`, `pause` or `drain`.
     pub availability: &'static str,
@@ -218,11 +218,13 @@ fn to_node_line(node: &Node) -> NodeLine {
     let resources = description.resources.unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let manager = node.manager_status.clone().unwrap_or_default();
+    let is_unready =
+        status.state() == NodeState::Ready && status.message.starts_with(skep_cluster::model::Node::UNREADY_PREFIX);
     NodeLine {
         id: node.id.clone(),
         name: description.hostname,
         role: node.role().word(),
-        state: status.state().word(),
+        state: if is_unready { "unready" } else { status.state().word() },
         availability: wanted.availability().word(),
         leads: manager.leader,
         trouble: first_non_empty([&manager.trouble, &status.message]),

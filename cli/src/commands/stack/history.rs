@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_engine::stacks::{DeployStack, Release, ReleaseAction, ReleaseOptions, ReleaseState, RollBackStack};
+use skep_engine::stacks::{
+    DeployStack, Release, ReleaseAction, ReleaseOptions, RollBackStack, describe_release_failures, release_state_name,
+};
 use skep_engine::time::timestamp;
 
 use super::deploy::{release_options, start_release, wait_for_deploy};
@@ -65,7 +67,8 @@ fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
     let ReleaseOptions { message, account, rollback_to, .. } = release.options.clone().unwrap_or_default();
     let fit = |text: String| if truncates { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
     let time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
-    let (rollback_to, error) = ((rollback_to != 0).then(|| rollback_to.to_string()), describe_failures(release));
+    let (rollback_to, error) =
+        ((rollback_to != 0).then(|| rollback_to.to_string()), describe_release_failures(release));
     let rollback = rollback_to.as_ref().map(|number| format!("Rollback to {number}")).unwrap_or_default();
     let description =
         Vec::from_iter([&rollback, &message, &error].map(String::as_str).into_iter().filter(|it| !it.is_empty()));
@@ -75,7 +78,7 @@ fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
         "CreatedSince": human::format_time_ago(timestamp(release.started_at_ns).unwrap_or_default(), Timestamp::now()),
         "CreatedAt": time(release.started_at_ns),
         "EndedAt": time(release.ended_at_ns),
-        "Result": state_name(release.state()),
+        "Result": release_state_name(release.state()),
         "Account": account,
         "Images": fit(list_images(release, truncates).join(",")),
         "Description": fit(description.join("; ")),
@@ -84,27 +87,6 @@ fn to_row(release: &Release, modified: &str, truncates: bool) -> Value {
         "RollbackTo": rollback_to.unwrap_or_default(),
         "Modified": modified,
     })
-}
-
-fn state_name(state: ReleaseState) -> &'static str {
-    match state {
-        ReleaseState::Running => "running",
-        ReleaseState::Succeeded => "succeeded",
-        ReleaseState::Failed => "failed",
-        ReleaseState::RollingBack => "rolling back",
-        ReleaseState::RolledBack => "rolled back",
-        ReleaseState::Superseded => "superseded",
-    }
-}
-
-fn describe_failures(release: &Release) -> String {
-    let failures = [("", &release.failure), ("the rollback failed: ", &release.rollback_failure)];
-    let texts = failures.into_iter().filter_map(|(prefix, failure)| {
-        let failure = failure.as_ref()?;
-        let separator = if failure.service.is_empty() { "" } else { ": " };
-        Some(format!("{prefix}{}{separator}{}", failure.service, failure.cause))
-    });
-    Vec::from_iter(texts).join("; ")
 }
 
 /// The distinct images, those of the changed services first.

@@ -1,0 +1,78 @@
+// Lists of the leader's problems.
+import { attribute, h, keyed, show, text } from "./dom.js";
+import { badge, notices, stackAddress } from "./parts.js";
+import { status } from "./status.js";
+import { dateTime } from "./words.js";
+
+/** The number of problems that a list shows. */
+const ROWS_MAX = 200;
+
+/** @param {Problem} problem */
+function addressOf({ objectType, serviceId, nodeId, stack }) {
+  if (objectType === "volume") return "#/volumes";
+  if (objectType === "stack") return `${stackAddress(stack)}/releases`;
+  if (serviceId) return `#/services/${serviceId}`;
+  return nodeId ? `#/nodes/${nodeId}` : undefined;
+}
+
+/** @returns {Widget<Problem>} */
+function problemRow() {
+  const [kind, name, since] = [badge(), h("a"), h("span", { class: "dim" })];
+  const [cause, remedy] = [h("p"), h("p", { class: "dim" })];
+  let shownRemedy = "";
+  return {
+    element: h("li", {}, kind.element, name, since, cause, remedy),
+    update(problem) {
+      kind.update(["bad", problem.kind]);
+      text(name, problem.object);
+      attribute(name, "href", addressOf(problem));
+      text(
+        since,
+        [problem.since && `since ${dateTime(problem.since)}`, problem.isSilenced && "silenced"]
+          .filter(Boolean)
+          .join(", "),
+      );
+      text(cause, problem.cause);
+      if (shownRemedy === problem.remedy) return;
+      shownRemedy = problem.remedy;
+      remedy.replaceChildren(
+        ...shownRemedy.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part)),
+      );
+    },
+  };
+}
+
+/** @param {() => Problem[]} select */
+export function problemList(select) {
+  const list = keyed(
+    h("ul", { class: "problems", "aria-label": "Problems" }),
+    problemRow,
+    ({ kind, objectId }) => `${kind} ${objectId}`,
+  );
+  const more = notices();
+  const update = () => {
+    const problems = select();
+    list.update(problems.slice(0, ROWS_MAX));
+    more.update(problems.length > ROWS_MAX ? [`“skep status” lists ${problems.length - ROWS_MAX} more.`] : []);
+  };
+  return { element: h("div", {}, list.element, more.element), update };
+}
+
+/** @param {string[]} types */
+export const problemsOfType = (...types) =>
+  problemList(() => status.report?.problems.filter(({ objectType }) => types.includes(objectType)) ?? []);
+
+/** All problems, and what the leader could not check. */
+export function allProblems() {
+  const [list, summary, unchecked] = [problemList(() => status.report?.problems ?? []), badge(), notices()];
+  const card = h("p", { class: "card" }, summary.element);
+  const update = () => {
+    const { report, error } = status;
+    list.update();
+    unchecked.update(report?.unchecked.map((sentence) => `Not checked: ${sentence}`) ?? []);
+    show(card, !report?.problems.length);
+    if (!report) summary.update(error ? ["warn", "The list of problems is unavailable."] : ["idle", "Checking…"]);
+    else summary.update(report.unchecked.length ? ["idle", "The check is incomplete."] : ["good", "No problems."]);
+  };
+  return { element: h("section", {}, h("h2", {}, "Problems"), card, list.element, unchecked.element), update };
+}

@@ -1,0 +1,86 @@
+//! The leader's problems, service states and disk reports. Pages poll them apart from the feed, which needs a quorum.
+
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+use skep_engine::Engine;
+use skep_engine::error::chain_of;
+use skep_engine::swarm::status::{GetStatusResponse, Problem};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::AppState;
+
+/// How long all pages share one response.
+const CACHE_TIME: Duration = Duration::from_millis(1500);
+/// Longer than the agent waits for a leader, so that a lost quorum is reported as such.
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The last response and when it arrived. It is locked while the leader is asked.
+pub(crate) type StatusCache = Mutex<Option<(Instant, StatusCode, Bytes)>>;
+
+/// `GET /status`
+pub(crate) async fn get_status(State(state): State<AppState>) -> Response {
+    let mut cache = state.status.lock().await;
+    let entry = match cache.take().filter(|(received_at, ..)| received_at.elapsed() < CACHE_TIME) {
+        Some(entry) => entry,
+        None => fetch_status(&state.engine).await,
+    };
+    let (_, code, body) = cache.insert(entry).clone();
+    (code, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+}
+
+async fn fetch_status(engine: &Engine) -> (Instant, StatusCode, Bytes) {
+    let failure = |message: String| (StatusCode::SERVICE_UNAVAILABLE, json!({ "message": message }));
+    let (code, body) = match timeout(TIMEOUT, engine.swarm_status(true)).await {
+        Ok(Ok(status)) => (StatusCode::OK, encode_status(&status)),
+        Ok(Err(error)) => failure(chain_of(&error)),
+        Err(_) => failure(format!("the agent has not responded for {TIMEOUT:?}: run `skep system check` on its node")),
+    };
+    (Instant::now(), code, body.to_string().into())
+}
+
+fn encode_status(status: &GetStatusResponse) -> Value {
+    let services =
+        status.services.iter().map(|(id, summary)| (id, json!({ "state": summary.state, "detail": summary.detail })));
+    let disks = status.nodes.iter().map(|(id, health)| {
+        let disks = health.disks.iter().map(|disk| {
+            json!({
+                "path": disk.path,
+                "usedBytes": disk.used_bytes,
+                "availableBytes": disk.available_bytes,
+                "usedInodes": disk.used_inodes,
+                "availableInodes": disk.available_inodes,
+                "error": disk.error,
+            })
+        });
+        (id, disks.collect::<Value>())
+    });
+    json!({
+        "problems": status.problems.iter().map(encode_problem).collect::<Value>(),
+        "hasLeader": status.time_ns != 0,
+        "unchecked": status.unchecked,
+        "services": services.collect::<Value>(),
+        "disks": disks.collect::<Value>(),
+    })
+}
+
+fn encode_problem(problem: &Problem) -> Value {
+    json!({
+        "kind": problem.kind,
+        "objectId": problem.object_id,
+        "object": problem.object,
+        "objectType": problem.object_type,
+        "cause": problem.cause,
+        "remedy": problem.remedy,
+        "since": problem.since_ns / 1_000_000,
+        "stack": problem.stack,
+        "nodeId": problem.node_id,
+        "serviceId": problem.service_id,
+        "isSilenced": problem.is_silenced,
+    })
+}
