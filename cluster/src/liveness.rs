@@ -68,7 +68,7 @@ pub struct LoopReport {
 
 impl std::fmt::Display for LoopReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the {} has waited {} s for {}", self.name, self.seconds, self.waits_for)
+        write!(f, "the loop {:?} has waited {} s for {}", self.name, self.seconds, self.waits_for)
     }
 }
 
@@ -247,6 +247,6 @@ mod tests {
             liveness.advance(LIMIT * 2, LIMIT);
             liveness.stalls()[0].to_string()
         });
-        assert_eq!(blocking.now_or_never().unwrap(), format!("the dispatcher has waited 120 s for {BLOCKED}"));
+        assert_eq!(blocking.now_or_never().unwrap(), format!("the loop \"dispatcher\" has waited 120 s for {BLOCKED}"));
     }
 }

@@ -83,7 +83,7 @@ fn a_deadlock_stops_the_pings_and_is_named() {
         let is_silent = (0..60).any(|_| receive(Duration::from_secs(2)).is_none());
         let dump = run_impatiently(node, &["system", "dump"]).ok();
         let check = run_impatiently(node, &CHECKS[0]);
-        let is_named = check.code == 1 && check.stdout.contains("the agent hangs: the async runtime has waited");
+        let is_named = check.code == 1 && check.stdout.contains("the agent hangs: the loop \"async runtime\"");
         if is_silent && is_named && dump.contains("\"a loop of the agent") { Ok(deadlock) } else { Err(dump) }
     });
     assert!(wait_for_file(node, "hang.json").contains("\"is_stalled\": true"));
@@ -103,7 +103,10 @@ fn clients_name_a_suspended_agent_and_give_up() {
     let agent = agent_pid(node);
     let mut stream = Followed::start(node.command(&["node", "top"]).env(TIME_SCALE, "0.1")).unwrap();
     stream.next(1);
-    kill(agent, Signal::SIGSTOP).unwrap();
+    // If the agent held the network lock, some commands would also wait half a minute for that.
+    let mut suspend = Command::new("flock");
+    suspend.arg(node.run_root.join("net/.lock")).args(["sh", "-c", &format!("kill -STOP {agent}; sleep 1")]);
+    program::run(&mut suspend).unwrap().ok();
     let name = format!("agent (process {agent})");
     for command in CHECKS {
         let check = run_impatiently(node, &command);

@@ -15,7 +15,7 @@ use crate::install::data_root;
 /// `network doctor`: exits with 1 if a problem was found and not repaired.
 pub(crate) fn diagnose_networks(node: &Node, args: &Doctor) -> Result<i32> {
     let examined = match args.all_nodes {
-        false => vec![examine_local_network(node, args.repair)?],
+        false => vec![add_agent_findings(node, examine_local_network(node, args.repair))?],
         true => context::block_on(async { Ok(node.engine().swarm().await?.examine_networks(args.repair).await?) })?,
     };
     print_findings(&examined, args.format.as_deref())
@@ -29,20 +29,27 @@ fn examine_local_network(node: &Node, repair: bool) -> Result<Examined> {
             Ok(())
         })?;
     }
-    examined.findings.splice(0..0, diagnose_agent(node)?);
     Ok(examined)
 }
 
-fn diagnose_agent(node: &Node) -> Result<Vec<Finding>> {
-    context::block_on_current_thread(async { Ok(node.engine().diagnose_agent().await) })
+/// Puts the agent's problems first. They are also shown if the examination has failed, since a hung agent may hold its locks.
+fn add_agent_findings(node: &Node, examined: Result<Examined>) -> Result<Examined> {
+    let mut findings = context::block_on_current_thread(async { Ok(node.engine().diagnose_agent().await) })?;
+    match examined {
+        Ok(examined) => findings.extend(examined.findings),
+        Err(error) if findings.is_empty() => return Err(error),
+        Err(error) => {
+            findings.push(Finding::new(format!("cannot examine this host: {error:#}"), "fix the above first"))
+        }
+    }
+    Ok(Examined { node: skep_engine::host::hostname(), findings })
 }
 
 /// `system check`: exits with 1 if a problem was found.
 pub(crate) fn check_host(node: &Node, args: &Check) -> Result<i32> {
-    let mut examined = node.engine().examine_machine()?;
+    let mut examined = add_agent_findings(node, node.engine().examine_machine().map_err(Into::into))?;
     examined.findings.extend(selinux::configuration_problem().map(|(problem, remedy)| Finding::new(problem, remedy)));
     examined.findings.extend(data_root::diagnose()?);
-    examined.findings.splice(0..0, diagnose_agent(node)?);
     print_findings(&[examined], args.format.as_deref())
 }
 
