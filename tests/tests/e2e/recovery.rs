@@ -325,6 +325,10 @@ fn a_manager_from_before_a_root_rotation_is_not_advised_to_split_the_swarm() {
     three.start_agent().unwrap();
 
     let cause = "trust different root certificates";
+    wait_until(Duration::from_secs(60), "info to name the cause", || {
+        let info = three.skep(&["info"]).stdout;
+        if info.contains(cause) { Ok(()) } else { Err(info) }
+    });
     for command in [["node", "ls"], ["swarm", "leave"]] {
         let output = three.skep(&command);
         assert!(!output.stderr.contains("swarm recover"), "{}", output.stderr);

@@ -11,7 +11,6 @@ use crate::ca::{self, JoinParams, NodeKey};
 use crate::error::format_error_chain;
 use crate::model::{NodeAuthority, NodeRole};
 use crate::node::NodeError;
-use crate::store::Store;
 use crate::transport::ConnectionKind;
 
 /// How often to check that the certificate in use is still the right one, in milliseconds before scaling.
