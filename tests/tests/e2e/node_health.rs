@@ -73,7 +73,7 @@ fn a_node_with_a_damaged_network_file_is_unready_until_it_is_repaired() {
 
 mod extended {
     use std::io::{self, Write};
-    use std::net::TcpStream;
+    use std::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::recovery::SmallDisk;
@@ -99,8 +99,10 @@ mod extended {
         nix::mount::mount(Some("none"), &volumes, Some("tmpfs"), flags, Some("size=1m")).unwrap();
         swarm::form(&lab, 1);
         skep(manager, "swarm update --proxy on").ok();
-        let options = "--constraint node.role==manager --route web.internal:80,https-redirect=false";
-        skep(manager, &format!("service create -d --init --name web {options} busybox sleep 1000")).ok();
+        // The leader probes tasks itself, but only a proxy's report can show this server.
+        let route = "web.internal:80,https-redirect=false,forward-auth=http://127.0.0.1:9999/";
+        let options = format!("--constraint node.role==manager --route {route}");
+        skep(manager, &format!("service create -d --init --name web {options} busybox httpd -f")).ok();
         wait_running(manager, "web", 1);
         wait_until(LIMIT, "the route to fail", || {
             let address = manager.at(80);
@@ -119,7 +121,7 @@ mod extended {
         let wait_for_status = |is_listed: bool| {
             wait_until(LIMIT, "the list of problems", || {
                 let shown = skep(manager, "status");
-                let parts = ["tunnel", "port 80: Connection refused", volumes.to_str().unwrap()];
+                let parts = ["tunnel", "forward-auth server: Connection refused", volumes.to_str().unwrap()];
                 parts.iter().all(|part| shown.stdout.contains(part) == is_listed).then_some(()).ok_or(shown.to_string())
             });
         };
@@ -127,7 +129,7 @@ mod extended {
 
         fs::remove_file(volumes.join("filler")).unwrap();
         worker.namespace.tool(&["nft", "delete table inet test"]).unwrap();
-        skep(manager, &format!("exec -d {} httpd -f -p 80", swarm::container_of(manager, "web"))).ok();
+        let _server = manager.namespace.inside(|| Ok(TcpListener::bind("127.0.0.1:9999")?)).unwrap();
         wait_for_status(false);
     }
 }
