@@ -96,6 +96,7 @@ fn unavailability_label(node: &Node) -> &'static str {
         _ if node.is_down() => "down",
         NodeAvailability::Drain => "drained",
         NodeAvailability::Pause => "paused",
+        NodeAvailability::Active if node.has_network_error() => "unable to change networks",
         NodeAvailability::Active if node.has_disk_error() => "unable to write",
         NodeAvailability::Active => "not heard of",
     }
