@@ -120,9 +120,14 @@ fn look(node: &Node, rounds: usize) -> Result<()> {
     let limit = (WATCHED + Duration::from_secs(5)).as_secs().to_string();
     page.args(["curl", "-sN", "--max-time", &limit, &address.replace("/?", "/feed?")]);
     let page = program::start(&mut page)?;
+    let mut polls = node.namespace.command();
+    polls.args(["curl", "-sf", "--rate", "30/m"]);
+    polls.args((0..WATCHED.as_secs() / 2 + 2).map(|_| address.replace("/?", "/status?")));
+    let polls = program::start(&mut polls)?;
     // The whole comes first, once.
     thread::sleep(Duration::from_secs(2));
     let watched = share() - alone;
+    polls.finish(LIMIT)?.success()?;
     let seen = page.finish(LIMIT)?.stdout;
     ensure!(seen.contains("service0"), "the dashboard does not show the stack");
     println!("a page that is open: {watched:.1} % of a processor; target: at most 1");
