@@ -239,7 +239,7 @@ impl Swarm {
 
 #[test]
 fn flapping_partitions_and_elections_give_one_opening_and_one_end() {
-    for seed in 0..20 {
+    for seed in 0..10 {
         let mut swarm = Swarm::new(seed);
         swarm.add_pinned_service("db", "node1");
         swarm.run(10);

@@ -77,6 +77,7 @@ mod oci_cases;
 mod options;
 mod packages;
 mod placement;
+mod problems;
 mod programs;
 mod provisioners;
 mod read_back;
