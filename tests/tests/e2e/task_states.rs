@@ -102,7 +102,7 @@ fn tasks_have_the_reason_of_their_real_cause() {
         ("no-suitable-node", "--constraint node.labels.a==b busybox true"),
         ("out-of-memory", "--limit-memory 16M busybox dd if=/dev/zero of=/dev/null bs=200M"),
         ("unhealthy", "--init --health-cmd false --health-interval 200ms --health-retries 1 busybox sleep 1000"),
-        ("dependency-pending", "--after no-suitable-node busybox true"),
+        ("dependency-pending", "--after no-suitable-node=started busybox true"),
     ];
     for (name, arguments) in services {
         skep(node, &format!("service create -d --restart-condition none --name {name} {arguments}")).ok();

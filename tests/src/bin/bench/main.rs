@@ -20,6 +20,7 @@ mod log_search;
 mod measure;
 mod metrics;
 mod peers;
+mod problems;
 mod proxy;
 mod releases;
 mod services;
