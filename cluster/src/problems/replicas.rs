@@ -134,7 +134,10 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
     let (context, view) = (subject.context, subject.context.view);
     let is_lost = |task: &Task| !task.node_id.is_empty() && view.node_of(task).is_none_or(Node::is_down);
     // A task that keeps failing is running for a moment each time.
-    let is_stable = |task: &Task| task.failures < 2 || context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS;
+    let is_stable = |task: &Task| {
+        context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
+            || task.failures < 2 && subject.failures.crash_loop(context, task).is_none()
+    };
     if tasks.iter().any(|task| task.is_running_as_desired() && !is_lost(task) && is_stable(task)) {
         return Replica::Running;
     }
