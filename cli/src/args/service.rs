@@ -491,7 +491,7 @@ pub(crate) struct LogFlags {
     #[arg(long)]
     pub details: bool,
     /// Take the pattern of --grep as plain text
-    #[arg(short = 'F', long, requires = "grep")]
+    #[arg(short = 'F', long)]
     pub fixed_strings: bool,
     /// Follow log output
     #[arg(short, long)]
@@ -500,7 +500,7 @@ pub(crate) struct LogFlags {
     #[arg(long, value_name = "pattern")]
     pub grep: Option<String>,
     /// Let --grep match upper and lower case
-    #[arg(short, long, requires = "grep")]
+    #[arg(short, long)]
     pub ignore_case: bool,
     /// Do not map IDs to Names in output
     #[arg(long)]

@@ -87,6 +87,7 @@ fn logs_outlive_task_history_prunes_removal_and_a_reboot() {
     assert_eq!(skep(one, &format!("stack logs --raw --grep crash -n 1 --until {time} shop")).ok(), text);
     assert_eq!(skep(one, "stack logs -F --grep ( shop").ok(), "");
     skep(one, "stack logs --grep ( shop").fails_saying(1, &["unclosed group", "--fixed-strings"]);
+    skep(one, "stack logs -i shop").fails_saying(1, &["require --grep"]);
     skep(one, "stack logs sho").fails_saying(1, &["nothing found in stack: sho"]);
 
     skep(one, "service rm shop_web").ok();
@@ -142,6 +143,41 @@ fn a_followed_search_has_each_match_once_across_a_restart_of_the_leader() {
     skep(node, "service scale -d web=2").ok();
     assert_eq!(follower.next(2), ["hit 1", "hit 2"]);
     follower.stop();
+}
+
+#[test]
+fn a_follower_has_the_lines_of_tasks_that_are_removed_at_once() {
+    let lab = Lab::new(1).unwrap();
+    let (node, runs) = (lab.node(1), lab.directory().join("runs"));
+    swarm::init(node);
+    skep(node, "swarm update --task-history-limit 0").ok();
+    fs::write(&runs, "").unwrap();
+    let flags = "service create -d --name web --stop-signal SIGKILL --restart-delay 10ms --mount";
+    let mount = format!("type=bind,src={},dst=/runs", runs.display());
+    let script = "echo >>/runs; n=$(wc -l </runs); echo $n; case $n in 1|5) exec sleep 1000; esac";
+    node.skep(&flags.split(' ').chain([mount.as_str(), "busybox", "sh", "-c", script]).collect::<Vec<_>>()).ok();
+    wait_running(node, "web", 1);
+    let mut follower = Followed::start(&mut node.command(&["service", "logs", "-f", "--raw", "web"])).unwrap();
+    assert_eq!(follower.next(1), ["1"]);
+    skep(node, "service update -d --force --update-failure-action continue web").ok();
+    wait_output(node, "service logs --raw web", "1\n2\n3\n4\n5");
+    skep(node, "service rm web").ok();
+    let mut lines = follower.next(4);
+    lines.sort();
+    assert_eq!(lines, ["2", "3", "4", "5"]);
+}
+
+#[test]
+fn the_entry_after_the_zeros_of_a_power_cut_is_read() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    create(node, "web", "echo first");
+    let container = swarm::container_of(node, "web");
+    let log = node.skep(&["inspect", "-f", "{{.LogPath}}", &container]).ok();
+    fs::write(&log, [vec![0; 5000], fs::read(&log).unwrap()].concat()).unwrap();
+    assert_eq!(skep(node, "service logs --raw --grep first web").ok(), "first");
+    assert_eq!(node.skep(&["logs", "--tail", "2", &container]).ok(), "first\nend");
 }
 
 #[test]

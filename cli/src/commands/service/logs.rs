@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::StreamExt;
 use jiff::Timestamp;
 use skep_engine::log_details;
@@ -22,6 +22,8 @@ pub(crate) fn print_service_logs(node: &Node, args: &Logs) -> Result<i32> {
 
 /// Prints the logs of a service, a task or a stack.
 pub(crate) fn print_logs(node: &Node, target: LogTarget<'_>, args: &LogFlags) -> Result<i32> {
+    let needs_pattern = args.ignore_case || args.fixed_strings;
+    ensure!(args.grep.is_some() || !needs_pattern, "--ignore-case and --fixed-strings require --grep PATTERN");
     let parse_time = |text: Option<&str>| text.map(|text| parse_time_arg(text, Timestamp::now())).transpose();
     let mut search = SearchLogs::default();
     (search.follow, search.tail) = (args.follow, parse_tail(&args.tail)?);

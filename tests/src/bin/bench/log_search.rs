@@ -48,7 +48,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         let (own, other) = (median(&own), median(&other));
         println!("  {:24} skep {own:6.0} ms   grep {other:6.0} ms   ratio {:.2}", search.join(" "), own / other);
     }
-    println!("  the agent's peak memory grew by {} KiB", peak_of_tree(agent).saturating_sub(before) >> 10);
+    println!("  the agent's peak memory: {} KiB before, {} KiB after", before >> 10, peak_of_tree(agent) >> 10);
     Ok(())
 }
 
