@@ -13,7 +13,6 @@ use skep_tests::{Lab, Node, swarm, wait_until};
 use crate::measure::{anonymous, median, ms, pss, resident, side_by_side};
 use crate::metrics;
 
-const SERVICE_COUNTS: [usize; 2] = [1000, 10_000];
 /// Long enough to include a sample of the usage history.
 const IDLE_TIME: Duration = Duration::from_secs(65);
 const LIMIT: Duration = Duration::from_secs(300);
@@ -23,8 +22,9 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     measure_idle_swarm()?;
     // Thousands of containers do not fit on one machine.
     println!("\nskep status; target: at most 100 ms among 1,000 services, and linear growth");
-    measure_status(rounds, 0, "without tasks or problems")?;
-    measure_status(rounds, 1, "each with a pending task and a problem")
+    measure_status(rounds, [1000, 10_000], 0, "without tasks or problems")?;
+    // Fewer, because the scheduler revisits every pending task after each creation.
+    measure_status(rounds, [100, 1000], 1, "each with a pending task and a problem")
 }
 
 fn measure_idle_swarm() -> Result<()> {
@@ -57,13 +57,13 @@ fn measure_idle_swarm() -> Result<()> {
     Ok(())
 }
 
-fn measure_status(rounds: usize, replicas: usize, description: &str) -> Result<()> {
+fn measure_status(rounds: usize, counts: [usize; 2], replicas: usize, description: &str) -> Result<()> {
     let lab = Lab::new(1)?;
     let node = lab.node(1);
     swarm::init(node);
     let api = Api::serve(node, "bench.sock")?;
     let mut created = 0;
-    for count in SERVICE_COUNTS {
+    for count in counts {
         side_by_side(count - created, |number| create_unschedulable_service(&api, created + number, replicas))?;
         created = count;
         wait_for_problems(node, count * replicas);
