@@ -66,6 +66,8 @@ struct Subscription {
     task_ids: Vec<TaskId>,
     /// The tasks that were not yet running when subscribed to: the node may have had no logs to read.
     early: Vec<TaskId>,
+    /// The removed tasks whose remaining lines it reads.
+    removed: Vec<TaskId>,
     news: mpsc::Receiver<SubscriptionEvent>,
     /// Lines buffered until older lines from other subscriptions have been sent.
     waiting: VecDeque<TaskLine>,
@@ -93,6 +95,8 @@ pub(super) struct Reader {
     earlier: BTreeSet<TaskId>,
     /// Tasks that have been subscribed to.
     asked: BTreeSet<TaskId>,
+    /// Tasks of a search that have not been followed to their end, and their nodes.
+    unfinished: BTreeMap<TaskId, NodeId>,
     /// Until then, wait for a node that is not connected: it reconnects shortly after it or its manager has restarted.
     patient_until: Instant,
     /// A node is being waited for.
@@ -154,7 +158,9 @@ impl Reader {
                 optional_nodes = &unasked_nodes - &hosts;
             }
         }
+        let followed = tasks.iter().filter(|task| search.is_some() && is_assigned(task));
         Self {
+            unfinished: followed.map(|task| (task.id.clone(), task.node_id.clone())).collect(),
             search,
             unasked_nodes,
             optional_nodes,
@@ -185,6 +191,7 @@ impl Reader {
             if self.search.is_some() && !self.live {
                 self.ask_nodes_to_search(&view);
             } else {
+                self.read_removed_tasks(&view);
                 self.subscribe_new_tasks(&view);
             }
             drop(view);
@@ -260,6 +267,42 @@ impl Reader {
         self.awaits = !self.unasked_nodes.is_empty();
     }
 
+    /// Searches the archives for the rest of tasks that were removed before they were followed to their end.
+    fn read_removed_tasks(&mut self, view: &View) {
+        let Some(pattern) = self.pattern_search() else { return };
+        self.unfinished.retain(|_, node| view.nodes().get(&*node).is_some());
+        let followed: BTreeSet<_> = self.open.values().flat_map(|open| &open.task_ids).collect();
+        let mut by_node: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
+        for (id, node) in &self.unfinished {
+            // Without a last line, its new lines cannot be told from those that the client has declined.
+            let has_start = self.options.tail != Some(0) || self.last.contains_key(id) || !self.earlier.contains(id);
+            if has_start && view.tasks().get(id).is_none() && !followed.contains(id) {
+                by_node.entry(node.clone()).or_default().push(id.clone());
+            }
+        }
+        // One search at a time on each node.
+        by_node.retain(|node, _| self.open.values().all(|open| open.node != *node || open.removed.is_empty()));
+        for (node, removed) in by_node {
+            let Some(listener) = self.shared.lock_node_listeners().get(&node).cloned() else { continue };
+            let search = LogSearch {
+                references: removed.iter().map(ToString::to_string).collect(),
+                last_ns: removed.iter().filter_map(|id| Some((id.to_string(), *self.last.get(id)?))).collect(),
+                ..pattern.clone()
+            };
+            let options = LogOptions { follow: false, tail: None, ..self.options.clone() };
+            // Without task IDs, a node that cannot search sends nothing.
+            if let Some(open) = self.open_subscription(view, &node, &listener, &[], options, Some(search)) {
+                open.removed = removed;
+            }
+        }
+    }
+
+    /// The search with nothing but its pattern.
+    fn pattern_search(&self) -> Option<LogSearch> {
+        let search = self.search.as_ref()?;
+        Some(LogSearch { pattern: search.pattern.clone(), ignore_case: search.ignore_case, ..LogSearch::default() })
+    }
+
     /// Subscribes to tasks that have no subscription yet.
     fn subscribe_new_tasks(&mut self, view: &View) {
         let mut wanted: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
@@ -269,6 +312,9 @@ impl Reader {
                 let is_alone = self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
                 let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then(|| task.id.clone()));
                 wanted.entry(key).or_default().push(task.id.clone());
+                if self.search.is_some() {
+                    self.unfinished.insert(task.id.clone(), task.node_id.clone());
+                }
             }
         }
         let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
@@ -299,28 +345,37 @@ impl Reader {
         last: Option<i64>,
         task_ids: &[TaskId],
     ) -> bool {
-        let id = self.shared.surroundings.chance.id();
         let mut options = LogOptions { follow: self.live, ..self.options.clone() };
         if let Some(last) = last {
             (options.tail, options.since_ns) = (None, last.saturating_add(1).max(options.since_ns));
         } else if self.live && !task_ids.iter().any(|id| self.earlier.contains(id)) {
             options.tail = None;
         }
-        let search = match &self.search {
+        let search = match self.live {
             // Following needs only the pattern.
-            Some(search) if self.live => search.pattern.is_some().then(|| LogSearch {
-                pattern: search.pattern.clone(),
-                ignore_case: search.ignore_case,
-                ..LogSearch::default()
-            }),
-            search => search.clone(),
+            true => self.pattern_search().filter(|search| search.pattern.is_some()),
+            false => self.search.clone(),
         };
+        self.open_subscription(view, node, listener, task_ids, options, search).is_some()
+    }
+
+    /// Returns `None` if the node is not listening.
+    fn open_subscription(
+        &mut self,
+        view: &View,
+        node: &NodeId,
+        listener: &Listener,
+        task_ids: &[TaskId],
+        options: LogOptions,
+        search: Option<LogSearch>,
+    ) -> Option<&mut Subscription> {
+        let id = self.shared.surroundings.chance.id();
         let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options, search };
         let (sender, news) = mpsc::channel(DEPTH);
         self.shared.lock_subscription_readers().insert(id.clone(), sender);
         if listener.sender.try_send(Ok(order.into())).is_err() {
             self.shared.lock_subscription_readers().remove(&id);
-            return false;
+            return None;
         }
         if self.live {
             self.missing.remove(node);
@@ -335,9 +390,9 @@ impl Reader {
             waiting: VecDeque::new(),
             over: false,
             silent_polls: 0,
+            removed: Vec::new(),
         };
-        self.open.insert(id, open);
-        true
+        Some(self.open.entry(id).or_insert(open))
     }
 
     /// Records why a node's lines are missing; a following client is notified once.
@@ -394,6 +449,12 @@ impl Reader {
                 open.over = true;
                 let node = open.node.clone();
                 if self.live {
+                    // The node may have found no container of a task that was early, or has been removed since.
+                    let view = self.shared.store.view();
+                    let is_read = |id: &TaskId| !open.early.contains(id) && view.tasks().get(id).is_some();
+                    for id in open.task_ids.drain(..).filter(is_read).chain(open.removed.drain(..)) {
+                        self.unfinished.remove(&id);
+                    }
                     self.early.append(&mut open.early);
                 }
                 self.shared.lock_subscription_readers().remove(id);

@@ -105,6 +105,11 @@ struct Json {
 
 /// Reads a line of either form; `None` for one that is damaged.
 pub(crate) fn parse_log_line(line: &[u8]) -> Option<LogEntry> {
+    // A power cut leaves zeros without a newline, and the next entry follows them.
+    parse_entry(line).or_else(|| parse_entry(&line[memchr::memrchr(0, line)? + 1..]))
+}
+
+fn parse_entry(line: &[u8]) -> Option<LogEntry> {
     if !line.starts_with(b"{") {
         return parse_plain_line(line);
     }
