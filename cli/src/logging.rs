@@ -4,11 +4,13 @@ mod queue;
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rustix::fs::{OFlags, fcntl_setfl};
 use skep_engine::agent::liveness;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
@@ -66,10 +68,18 @@ pub(crate) fn init_agent_logging(level: &str, file: Option<&Path>) -> Result<Flu
 }
 
 fn open_log_file(path: &Path, slot: &OnceLock<File>) -> bool {
-    let opened = File::options().create(true).append(true).open(path).map(|file| slot.get_or_init(|| file));
+    let opened = open_without_waiting(path).map(|file| slot.get_or_init(|| file));
     let error = opened.err().map(|error| format!("cannot open {}: {error}; the log goes to STDERR", path.display()));
     liveness().set_feature_error("log file", error);
     slot.get().is_some()
+}
+
+/// Fails on a named pipe that has no reader, where a plain open would block.
+fn open_without_waiting(path: &Path) -> io::Result<File> {
+    let flags = OFlags::NONBLOCK.bits().cast_signed();
+    let file = File::options().create(true).append(true).custom_flags(flags).open(path)?;
+    fcntl_setfl(&file, OFlags::APPEND)?;
+    Ok(file)
 }
 
 /// Writes to the log file once it is open, and to the standard error until then.

@@ -3,13 +3,13 @@
 //!
 //! The file is shared with docker: what else is in it stays as it is.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
-use skep_common::files::{Durability, replace};
+use skep_common::files::{Durability, FileLock, replace};
 
 use super::files::{self, docker_server_key, normalize_registry_key, registry_host, url_key_registry};
 use super::{AuthError, CredentialFiles};
@@ -202,8 +202,7 @@ fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) ->
     if !directory.is_dir() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(writing)?;
     }
-    let lock = File::open(directory).map_err(writing)?;
-    lock.lock().map_err(writing)?;
+    let _lock = FileLock::directory(directory).map_err(|error| writing(error.source))?;
     let mut config = match fs::read(&target) {
         Ok(bytes) if bytes.trim_ascii().is_empty() => Map::new(),
         Ok(bytes) => {

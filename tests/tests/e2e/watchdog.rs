@@ -143,6 +143,33 @@ fn a_command_names_a_suspended_lock_holder_and_gives_up() {
 }
 
 #[test]
+fn logout_gives_up_on_a_suspended_lock_holder() {
+    let lab = Lab::without_images(1).unwrap();
+    let directory = lab.directory().join("docker");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("config.json"), r#"{"auths":{"example.test":{"auth":"eDp5"}}}"#).unwrap();
+    let mut flock = Command::new("flock");
+    flock.arg("--no-fork").arg(&directory).args(["sh", "-c", "echo held; kill -STOP $$"]);
+    let mut holder = Followed::start(&mut flock).unwrap();
+    holder.next(1);
+    let mut logout = lab.node(1).command(&["logout", "example.test"]);
+    let refused = program::run(logout.env("DOCKER_CONFIG", &directory).env(TIME_SCALE, "0.1"));
+    kill(Pid::from_raw(holder.pid().cast_signed()), Signal::SIGKILL).unwrap();
+    refused.unwrap().fails_saying(1, &[&format!("process {} holds the lock and is suspended", holder.pid())]);
+}
+
+#[test]
+fn the_agent_starts_although_its_log_is_a_pipe_without_a_reader() {
+    let lab = Lab::without_images(1).unwrap();
+    let (node, pipe) = (lab.node(1), lab.directory().join("pipe"));
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let _agent = program::start(node.command(&["agent", "--log-file"]).arg(&pipe)).unwrap();
+    wait_for_output(node, &CHECKS[0], |output| output.contains("log file"));
+    let mut reader = Followed::start(Command::new("grep").args(["-m1", "-o", "works again"]).arg(&pipe)).unwrap();
+    assert_eq!(reader.next(1), ["works again"]);
+}
+
+#[test]
 fn the_checks_fail_on_a_removed_manager() {
     let lab = Lab::without_images(3).unwrap();
     swarm::form(&lab, 3);

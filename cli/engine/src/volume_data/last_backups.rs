@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use skep_cluster::api::CatalogEntry;
 use skep_cluster::catalog::Snapshot;
-use skep_common::files::{self, Durability};
+use skep_common::files::{self, Durability, FileLock};
 use skep_runtime::Runtime;
 
 use super::identity;
 use super::repository::{from_entry, to_entry};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// By URL and volume.
 type Records = BTreeMap<String, BTreeMap<String, skep_volumes::Snapshot>>;
@@ -67,8 +67,7 @@ impl<'a> LastBackups<'a> {
     fn update(&self, change: impl FnOnce(&mut BTreeMap<String, skep_volumes::Snapshot>)) -> Result<()> {
         let directory = self.directory();
         files::make_directory(&directory)?;
-        let lock = std::fs::File::open(&directory).map_err(Error::file("open", &directory))?;
-        lock.lock().map_err(Error::file("lock", &directory))?;
+        let _lock = FileLock::directory(&directory)?;
         let mut records = self.load()?;
         change(records.entry(self.url.to_owned()).or_default());
         Ok(files::store(&self.file(), &records, Durability::Durable)?)

@@ -46,6 +46,16 @@ impl FileLock {
         Self::lock_exclusive(path, waiting::has_user())
     }
 
+    /// Locks an existing directory exclusively, for a short change. It gives up even in a process without a user.
+    ///
+    /// # Errors
+    /// The directory cannot be opened or locked, or the holder is suspended or keeps the lock for an hour.
+    pub fn directory(path: &Path) -> Result<Self, FileError> {
+        let file = File::open(path).map_err(FileError::context("open", path))?;
+        wait_for_holder(path, || file.try_lock()).map_err(FileError::context("lock", path))?;
+        Ok(Self { file })
+    }
+
     fn lock_exclusive(path: &Path, has_user: bool) -> Result<Self, FileError> {
         loop {
             let lock = Self { file: open_lock_file(path, true)? };
