@@ -245,11 +245,17 @@ fn delay_ns(view: &View, problem: &Problem) -> i64 {
     problem.kind.parse::<Kind>().map_or(0, |kind| kind.delay_ns(view))
 }
 
+/// A health check may print credentials, which must not leave the swarm. The errors of updates and releases quote a
+/// task's error, so only the text shows where the output begins.
+fn without_health_output(cause: &str) -> &str {
+    cause.split_inclusive("unhealthy container").next().unwrap_or_default()
+}
+
 fn shortened(problem: &Problem) -> Problem {
     Problem {
         object: ellipsis(&problem.object, NAME_CHARS_MAX),
         stack: problem.stack.chars().take(TEXT_CHARS_MAX).collect(),
-        cause: ellipsis(&problem.cause, TEXT_CHARS_MAX),
+        cause: ellipsis(without_health_output(&problem.cause), TEXT_CHARS_MAX),
         remedy: ellipsis(&problem.remedy, TEXT_CHARS_MAX),
         ..problem.clone()
     }

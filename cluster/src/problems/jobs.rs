@@ -6,6 +6,9 @@ use crate::api::ServiceOutcome;
 use crate::model::{PROGRESS_TIMEOUT_DEFAULT_NS, Task, TaskState};
 use crate::store::runs::list_job_runs;
 
+/// A cron job has failed when this many runs in a row were stopped, as when each hangs until the next replaces it.
+const STOPPED_RUNS_LIMIT: usize = 3;
+
 pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
     let (service, object) = (subject.service, Object::service(subject.service));
     let is_cron = service.spec.schedule.is_some();
@@ -62,6 +65,10 @@ fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, 
         }
         Some(_) => {}
         None => found.mark_unknown(Kind::JobMissed, object.id),
+    }
+    let without_result = runs.iter().take_while(|run| !matches!(run.state(), TaskState::Complete | TaskState::Failed));
+    if without_result.filter(|run| run.state() == TaskState::Shutdown).count() >= STOPPED_RUNS_LIMIT {
+        return Some((format!("the last {STOPPED_RUNS_LIMIT} runs were stopped before they completed"), 0));
     }
     let Some(last) = runs.iter().find(|run| matches!(run.state(), TaskState::Complete | TaskState::Failed)) else {
         found.mark_unknown(Kind::JobFailed, object.id);

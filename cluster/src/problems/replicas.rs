@@ -1,6 +1,9 @@
 //! Whether the replicas of a replicated or global service run. One that is being started, replaced or moved is no problem.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+use skep_common::duration::SECOND_NS;
 
 use super::failures::{SHORT_RUN_NS, has_failed};
 use super::services::{State, Subject, Summary};
@@ -8,10 +11,13 @@ use super::{Evaluation, Kind, Object};
 use crate::model::{Mode, Node, NodeAvailability, Service, Task, TaskSlot, TaskState, UpdateState};
 use crate::orchestrator::restart::restart_policy_allows_restart;
 
+/// A backup or a clone may pause the users of a volume for two minutes.
+const VOLUME_PAUSE_NS: i64 = 150 * SECOND_NS;
+
 enum Replica<'a> {
     Running,
     Starting,
-    /// It has exited with 0, and its restart policy leaves it at that.
+    /// It has exited with 0, serves no port, and its restart policy leaves it at that.
     Finished,
     Broken(Fault<'a>),
 }
@@ -66,8 +72,11 @@ pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
             found.mark_unknown(Kind::CrashLoop, object.id);
         }
     }
-    // A node covers the problem only if no replica has a fault of its own.
-    if let Some(fault) = faults.iter().min_by_key(|fault| (!fault.node.is_empty(), fault.since_ns)) {
+    // A node covers the problem only if no replica has a fault of its own. It is the last one to fail, because the
+    // alerts of the others may have been sent already.
+    let down_since =
+        |fault: &Fault<'_>| subject.context.view.node(fault.node).map(|node| Reverse(node.status.since_ns));
+    if let Some(fault) = faults.iter().min_by_key(|fault| (down_since(fault), fault.since_ns)) {
         let times = faults.iter().map(|fault| fault.since_ns);
         let (kind, state, since_ns) = match running {
             0 => (Kind::ServiceDown, State::Down, times.max()),
@@ -120,10 +129,11 @@ fn count_global_replicas<'a>(
             tally.add(judge_slot(subject, tasks, node.meta.updated_at_ns), 1);
         }
     }
-    let active = nodes.iter().find(|node| node.spec.availability == NodeAvailability::Active);
-    if tally.total == 0 && (nodes.is_empty() || active.is_some()) {
+    if tally.total == 0 {
+        let active = nodes.iter().filter(|node| node.spec.availability == NodeAvailability::Active);
+        let last_to_fail = active.max_by_key(|node| (!node.is_down(), node.status.since_ns));
         let cause = "no node that can take tasks meets its constraints".to_owned();
-        let node = active.map_or("", |node| subject.context.down_node(&node.id));
+        let node = last_to_fail.map_or("", |node| subject.context.down_node(&node.id));
         tally.add(Replica::Broken(Fault { cause, since_ns: 0, node }), 0);
     }
     tally
@@ -138,7 +148,10 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
         context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
             || task.failures < 2 && subject.failures.crash_loop(context, task).is_none()
     };
-    if tasks.iter().any(|task| task.is_running_as_desired() && !is_lost(task) && is_stable(task)) {
+    if tasks
+        .iter()
+        .any(|task| task.is_running_as_desired() && !task.status.draining && !is_lost(task) && is_stable(task))
+    {
         return Replica::Running;
     }
     let missing = |since_ns| match subject.missing_tasks_cause(since_ns) {
@@ -156,12 +169,20 @@ fn judge_slot<'a>(subject: &Subject<'a>, tasks: &[&'a Task], needed_ns: i64) -> 
     let broken = |cause, node| Replica::Broken(Fault { cause, since_ns: task.applied_at_ns(), node });
     if !task.is_desired_to_run() {
         let is_final = !restart_policy_allows_restart(task) && (task.slot > 0 || task.has_exited());
+        let is_server = !subject.service.route_ports().is_empty() || !subject.service.spec.endpoint.ports.is_empty();
         return match task.state() {
-            TaskState::Complete if is_final && !has_failed(task) => Replica::Finished,
+            TaskState::Complete if is_final && !is_server && !has_failed(task) => Replica::Finished,
             _ if is_final => broken(format!("its restart policy does not replace a task: {}", task.end_reason()), node),
             _ if view.node_of(task).is_some_and(|node| !node.may_take_tasks()) => Replica::Finished,
             _ => missing(needed_ns.max(task.meta.updated_at_ns)),
         };
+    }
+    if task.is_running_as_desired() && task.status.draining && !is_lost(task) {
+        if !task.spec.container.mounts.is_empty() && context.age_ns(task.meta.updated_at_ns) < VOLUME_PAUSE_NS {
+            return Replica::Starting;
+        }
+        let name = view.node_name(&task.node_id);
+        return broken(format!("its container on {name} is paused, or is being stopped after a failure"), "");
     }
     if let Some(cause) = subject.obstacle(task) {
         return broken(cause, node);

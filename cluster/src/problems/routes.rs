@@ -137,6 +137,19 @@ fn judge_route(
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
     });
+    // A service that was stopped has no problem of its own, but the routes that ask it refuse every request.
+    let is_stopped =
+        |id: &str| found.services.get(id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed));
+    let stopped = authenticators.clone().find(|target| is_stopped(&target.service_id));
+    if let Some(stopped) = stopped.and_then(|target| context.view.services().get(target.service_id.as_str()))
+        && route.target.as_ref().is_none_or(|target| !is_stopped(&target.service_id))
+    {
+        let name = stopped.name();
+        return Finding::Fails(
+            format!("its forward-auth service {name} has no running task"),
+            format!("start that service; see `skep service ps {name}`"),
+        );
+    }
     let targets = route.target.iter().chain(authenticators);
     let finding = targets.map(|target| judge_target(context, target, found)).max().unwrap_or(Finding::Works);
     let is_own = |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);

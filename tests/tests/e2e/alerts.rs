@@ -91,6 +91,21 @@ fn a_failed_job_is_alerted_once_in_each_format_although_receivers_fail() {
 }
 
 #[test]
+fn the_output_of_a_health_check_is_not_sent() {
+    let (lab, receiver) = start(1);
+    let node = lab.node(1);
+    receiver.create_target(node, "ops", &[]).unwrap();
+    skep(node, "alert set service-down --delay 1s").ok();
+    let check = "--health-cmd $PASSWORD --health-interval 1s --health-retries 1";
+    let flags = "-e PASSWORD=hunter2 --restart-condition none --stop-grace-period 0s";
+    skep(node, &format!("service create -d --name db {flags} {check} busybox httpd -f")).ok();
+    receiver.wait_for_alert("/ops", "opened service-down db");
+    wait_for_output(node, "status", &["hunter2"]);
+    let sent = format!("{:?}", receiver.requests("/ops"));
+    assert!(sent.contains("unhealthy container") && !sent.contains("hunter2"), "{sent}");
+}
+
+#[test]
 fn a_url_stays_secret_follows_rotation_and_is_not_redirected() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);

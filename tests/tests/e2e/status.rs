@@ -94,6 +94,81 @@ fn a_failed_job_and_a_wrong_port_are_listed_until_they_are_corrected() {
     assert!(!scrape(node).contains("skep_problem{"));
 }
 
+fn create_server(node: &Node, name: &str, flags: &str) {
+    run(node, &format!("service create -d --name {name} --stop-grace-period 0s {flags} busybox httpd -f")).ok();
+}
+
+#[test]
+fn a_service_that_stops_serving_without_a_failure_is_listed() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let _agent = start_manager(node);
+    run(node, "swarm update --proxy on").ok();
+    create_server(node, "auth", "--replicas 0");
+    create_server(node, "web", "--route host=web.internal,target=80,forward-auth=http://auth:80/");
+    create_server(node, "global", "--mode global");
+    for flags in ["--name once", "--name published -p 8080:80", "--name routed --route routed.internal:80"] {
+        run(node, &format!("service create -d {flags} --restart-condition on-failure busybox true")).ok();
+    }
+    // A backup pauses a container in the same way.
+    create_server(node, "store", "--mount type=volume,src=data,dst=/data --route store.internal:80");
+    swarm::wait_running(node, "store", 1);
+    node.skep(&["pause", &swarm::container_of(node, "store")]).ok();
+    swarm::wait_running(node, "global", 1);
+    let container = swarm::container_of(node, "global");
+    node.skep(&["pause", &container]).ok();
+    wait_problems(
+        node,
+        &["service-down global", "service-down published", "service-down routed", "route web.internal"],
+    );
+
+    node.skep(&["unpause", &container]).ok();
+    run(node, "service rm once published routed store").ok();
+    run(node, "service scale -d web=0").ok();
+    wait_problems(node, &[]);
+    run(node, "node update --availability drain node1").ok();
+    wait_problems(node, &["service-down global"]);
+}
+
+#[test]
+fn a_cron_job_whose_runs_are_all_replaced_has_failed() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let _agent = start_manager(node);
+    create_server(node, "report", "--mode cron --schedule @yearly --overlap replace");
+    let mut previous = String::new();
+    for _ in 0..4 {
+        wait_problems(node, &[]);
+        run(node, "service update -d --force report").ok();
+        previous = wait_until(LIMIT, "the next run", || {
+            let ids = run(node, "ps -q").ok();
+            if ids.lines().count() == 1 && ids != previous { Ok(ids) } else { Err(ids) }
+        });
+    }
+    wait_problems(node, &["job-failed report"]);
+    run(node, "service update -d --force --args true report").ok();
+    wait_problems(node, &[]);
+}
+
+#[test]
+fn an_outage_is_attributed_to_the_last_node_that_failed() {
+    let lab = Lab::new(3).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    for (name, mode) in [("global", "--mode global"), ("pair", "--replicas 2 --replicas-max-per-node 1")] {
+        create_server(node, name, &format!("{mode} --constraint node.role==worker"));
+        swarm::wait_running(node, name, 2);
+    }
+    for number in [2, 3] {
+        lab.node(number).kill_agent();
+        swarm::wait_status(node, &format!("node{number}"), "Down");
+    }
+    wait_until(LIMIT, "the services of node3", || {
+        let status = run(node, "status --node node3 --kind service-down --format {{.Object}}");
+        status.stdout.lines().eq(["global", "pair"]).then_some(()).ok_or(status.to_string())
+    });
+}
+
 #[test]
 fn a_node_that_cannot_check_the_swarm_never_reports_health() {
     let lab = Lab::new(2).unwrap();
