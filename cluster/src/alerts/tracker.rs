@@ -67,6 +67,10 @@ struct Timers {
     present_ns: i64,
     /// How long it has been gone without interruption.
     absent_ns: Option<i64>,
+    /// How long it has been listed without interruption.
+    unbroken_ns: i64,
+    /// It began after the alert of the node that causes it was sent, so that alert does not name it.
+    is_late: bool,
 }
 
 /// All maps are by the alert's key.
@@ -96,6 +100,7 @@ impl Tracker {
     ) {
         let elapsed_ns = (now.monotonic_ns - self.observed_ns).min(GAP_MAX_NS);
         self.observed_ns = now.monotonic_ns;
+        let reported_nodes = self.reported_nodes(view);
         let listed = problems.iter().map(|problem| (alert_key(problem), shortened(problem))).collect();
         let previous = std::mem::replace(&mut self.listed, listed);
         for (key, problem) in &self.listed {
@@ -103,14 +108,28 @@ impl Tracker {
             let timers = self.timers.entry(key.clone()).or_insert_with(|| Timers {
                 problem: Some(problem.clone()),
                 present_ns: inherited_ns,
-                absent_ns: None,
+                is_late: reported_nodes.contains(&problem.caused_by_node),
+                ..Timers::default()
             });
+            timers.unbroken_ns = if previous.contains_key(key) { timers.unbroken_ns + elapsed_ns } else { 0 };
             timers.present_ns += if previous.contains_key(key) { elapsed_ns } else { 0 };
             timers.absent_ns = None;
         }
         self.open_alerts(view, now);
         self.end_alerts(view, is_unknown, elapsed_ns, now);
         self.forget_delivered(view);
+    }
+
+    /// The IDs of the nodes whose outage has been sent. After an election or a short return, the problems that the
+    /// message has named get a group interval to be listed again.
+    fn reported_nodes(&self, view: &View) -> BTreeSet<String> {
+        let group_interval_ns = Settings::of(view).group_interval_ns;
+        let reported = self.listed.iter().filter(|(key, problem)| {
+            problem.kind == Kind::NodeDown.name()
+                && self.alerts.get(*key).is_some_and(|alert| alert.ended_ns.is_none() && !alert.notified_ns.is_empty())
+                && self.timers.get(*key).is_some_and(|timers| timers.unbroken_ns >= group_interval_ns)
+        });
+        reported.map(|(_, problem)| problem.object_id.clone()).collect()
     }
 
     /// The part of the delay that passed under earlier leaders. Frequent elections must not postpone an alert for ever.
@@ -125,7 +144,7 @@ impl Tracker {
         let mut alerted_nodes = BTreeSet::new();
         for (key, problem) in self.listed.iter().sorted_by_key(|(_, problem)| !is_node_problem(problem)) {
             let Some(timers) = self.timers.get_mut(key) else { continue };
-            if problem.object_type != "swarm" && alerted_nodes.contains(&problem.caused_by_node) {
+            if problem.object_type != "swarm" && !timers.is_late && alerted_nodes.contains(&problem.caused_by_node) {
                 // It gets its whole delay to recover once the node is back.
                 timers.present_ns = 0;
                 continue;

@@ -1,13 +1,17 @@
 //! Problems of jobs, and of the runs of cron jobs.
 
+use std::collections::BTreeSet;
+
 use super::services::{State, Subject, Summary};
 use super::{Evaluation, Kind, Object};
-use crate::api::ServiceOutcome;
+use crate::api::{JobRun, ServiceOutcome};
 use crate::model::{PROGRESS_TIMEOUT_DEFAULT_NS, Task, TaskState};
 use crate::store::runs::list_job_runs;
 
 /// A cron job has failed when this many runs in a row were stopped, as when each hangs until the next replaces it.
 const STOPPED_RUNS_LIMIT: usize = 3;
+/// A cron job hangs when this many runs have begun since any had a result, and still run.
+const UNFINISHED_RUNS_LIMIT: usize = 4;
 
 pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
     let (service, object) = (subject.service, Object::service(subject.service));
@@ -49,6 +53,20 @@ fn check_outcome(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(Strin
     (outcome == ServiceOutcome::Failed).then(|| (cause.to_owned(), last_change_ns(subject)))
 }
 
+/// Runs may overlap by design, so the oldest must also have taken twice as long as any that has completed.
+fn are_runs_piling_up(subject: &Subject<'_>, runs: &[JobRun]) -> bool {
+    let in_state = |state: TaskState| runs.iter().filter(move |run| run.state() == state);
+    let last_result_ns = in_state(TaskState::Complete).chain(in_state(TaskState::Failed)).map(|run| run.ended_ns).max();
+    let longest_ns = in_state(TaskState::Complete).map(|run| run.ended_ns.saturating_sub(run.started_ns)).max();
+    let running = subject.tasks.iter().filter(|task| task.is_running_as_desired());
+    let iterations = BTreeSet::from_iter(running.map(|task| task.job_iteration));
+    let unfinished = Vec::from_iter(
+        runs.iter().filter(|run| Some(run.started_ns) > last_result_ns && iterations.contains(&run.iteration)),
+    );
+    unfinished.len() >= UNFINISHED_RUNS_LIMIT
+        && unfinished.iter().any(|run| Some(subject.context.age_ns(run.started_ns) / 2) > longest_ns)
+}
+
 /// Reports a skipped run. Returns why and when the last run with a result has failed.
 fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, i64)> {
     let (context, object) = (subject.context, Object::service(subject.service));
@@ -69,6 +87,9 @@ fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, 
     let without_result = runs.iter().take_while(|run| !matches!(run.state(), TaskState::Complete | TaskState::Failed));
     if without_result.filter(|run| run.state() == TaskState::Shutdown).count() >= STOPPED_RUNS_LIMIT {
         return Some((format!("the last {STOPPED_RUNS_LIMIT} runs were stopped before they completed"), 0));
+    }
+    if are_runs_piling_up(subject, &runs) {
+        return Some((format!("its runs pile up: {UNFINISHED_RUNS_LIMIT} or more are running, and none ends"), 0));
     }
     let Some(last) = runs.iter().find(|run| matches!(run.state(), TaskState::Complete | TaskState::Failed)) else {
         found.mark_unknown(Kind::JobFailed, object.id);

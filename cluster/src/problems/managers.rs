@@ -53,10 +53,14 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
         let effect =
             if working < majority { "the swarm cannot be changed" } else { "one more failure loses the quorum" };
         let cause = format!("only {working} of {} managers work, so {effect}", managers.len());
-        let remedy = format!(
-            "bring back {}; replace a manager that is gone for good with `skep node demote` and `skep node promote`",
-            list_names(failed)
-        );
+        let names = list_names(failed);
+        let remedy = if managers.values().any(|report| *report == ManagerReport::Unreachable) {
+            format!(
+                "bring back {names}; replace a manager that is gone for good with `skep node demote` and `skep node promote`"
+            )
+        } else {
+            format!("check the disk of {names}")
+        };
         found.add(Kind::Quorum, Object::swarm(), cause, remedy);
     }
 }

@@ -91,6 +91,29 @@ fn a_failed_job_is_alerted_once_in_each_format_although_receivers_fail() {
 }
 
 #[test]
+fn a_service_that_a_dead_nodes_alert_did_not_name_gets_its_own() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let (node, receiver) = (lab.node(1), Receiver::start(&lab).unwrap());
+    for line in ["settings --group-interval 1s", "set node-down --delay 1s", "set service-down --delay 2s"] {
+        skep(node, &format!("alert {line}")).ok();
+    }
+    receiver.create_target(node, "ops", &[]).unwrap();
+    receiver.create_target(node, "beat", &["--heartbeat", "1s"]).unwrap();
+    let flags = "--mode global --constraint node.role==worker --stop-grace-period 0s";
+    let create = |name: &str| skep(node, &format!("service create -d --name {name} {flags} busybox httpd -f")).ok();
+    create("early");
+    swarm::wait_running(node, "early", 1);
+    lab.node(2).kill_agent();
+    receiver.wait_for_alert("/ops", "opened node-down node2");
+    wait_for_heartbeats(&receiver, "/beat", 2);
+    create("late");
+    receiver.wait_for_alert("/ops", "opened service-down late");
+    let alerts = receiver.alerts("/ops");
+    assert!(!alerts.iter().any(|alert| alert.ends_with("early")), "{alerts:?}");
+}
+
+#[test]
 fn the_output_of_a_health_check_is_not_sent() {
     let (lab, receiver) = start(1);
     let node = lab.node(1);

@@ -151,6 +151,25 @@ fn a_cron_job_whose_runs_are_all_replaced_has_failed() {
 }
 
 #[test]
+fn a_cron_job_whose_runs_pile_up_has_failed() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let _agent = start_manager(node);
+    create_server(node, "report", "--mode cron --schedule @yearly --overlap allow");
+    for count in 1..=4 {
+        wait_problems(node, &[]);
+        run(node, "service update -d --force report").ok();
+        wait_until(LIMIT, "the next run", || {
+            let ids = run(node, "ps -q").ok();
+            (ids.lines().count() == count).then_some(()).ok_or(ids)
+        });
+    }
+    wait_problems(node, &["job-failed report"]);
+    run(node, "service update -d --force --args true report").ok();
+    wait_problems(node, &[]);
+}
+
+#[test]
 fn an_outage_is_attributed_to_the_last_node_that_failed() {
     let lab = Lab::new(3).unwrap();
     let node = lab.node(1);

@@ -77,6 +77,14 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
+fn a_manager_with_a_full_disk_is_not_treated_as_gone() {
+    let mut swarm = Swarm::new();
+    swarm.manager(ManagerReport::CannotWrite("full".into()));
+    let problem = swarm.first();
+    assert_eq!((problem.kind.as_str(), problem.remedy.as_str()), ("quorum", "check the disk of b"));
+}
+
+#[test]
 fn every_kind_opens_with_a_cause_and_a_remedy_and_ends() {
     let mut kinds = BTreeSet::new();
     let mut failures = Vec::new();
