@@ -38,12 +38,14 @@ fn list_services(node: &Node, args: &List) -> Result<i32> {
     let mut rows = Vec::new();
     for (hostname, report) in reports {
         rows.extend(report.services.iter().map(|service| {
+            let is_damaged = service.oldest.task_id.is_empty();
+            let oldest = (!is_damaged).then(|| human::format_time_ago(service.oldest.created, Timestamp::now()));
             json!({
                 "Node": hostname,
                 "ID": human::short_id(&service.oldest.service_id),
                 "Service": service.oldest.service_name,
                 "Tasks": service.tasks.to_string(),
-                "Oldest": human::format_time_ago(service.oldest.created, Timestamp::now()),
+                "Oldest": oldest.as_deref().unwrap_or("unknown"),
                 "Size": human::binary_size(service.bytes as f64),
             })
         }));

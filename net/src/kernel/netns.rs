@@ -12,6 +12,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::CloneFlags;
+use skep_common::files::FileLock;
 
 use crate::error::{Error, Result};
 
@@ -134,11 +135,8 @@ fn unmount_directory_if_empty(directory: &Path) -> io::Result<bool> {
     Ok(is_empty)
 }
 
-/// Held until the file is dropped.
-fn lock_directory(directory: &Path) -> io::Result<File> {
-    let file = File::open(directory)?;
-    file.lock()?;
-    Ok(file)
+fn lock_directory(directory: &Path) -> io::Result<FileLock> {
+    FileLock::directory(directory).map_err(|error| error.source)
 }
 
 /// Whether there is a namespace at `path` (and not only a file left by a killed command).

@@ -189,16 +189,22 @@ impl Runtime {
 
     /// Releases the name of a container whose creation was killed before the name was recorded.
     fn release_names_of(&self, id: &str) -> Result<()> {
+        self.reserved_names_of(id)?.iter().try_for_each(|name| self.release_name(name, id))
+    }
+
+    /// Finds a container's names without its record.
+    pub(crate) fn reserved_names_of(&self, id: &str) -> Result<Vec<String>> {
+        let mut names = Vec::new();
         let directory = self.roots().name_reservations_dir();
         for entry in fs::read_dir(&directory).map_err(Error::file_error("read", &directory))? {
             let entry = entry.map_err(Error::file_error("read", &directory))?;
             if fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == id)
                 && let Some(name) = entry.file_name().to_str()
             {
-                self.release_name(name, id)?;
+                names.push(name.to_owned());
             }
         }
-        Ok(())
+        Ok(names)
     }
 }
 

@@ -194,6 +194,7 @@ fn damage_is_reported_and_spares_the_rest() {
     fs::write(&log, [vec![0; 3 << 20], vec![b'\n'], fs::read(&log).unwrap()].concat()).unwrap();
     tasks.iter().for_each(|task| host.remove(task));
     fs::write(host.in_archive(&tasks[0].id).join("task.json"), "{").unwrap();
+    fs::write(host.in_archive(&tasks[0].id).join("task.copy.json"), "{").unwrap();
     fs::write(host.in_archive("limits.json"), "{").unwrap();
     assert!(matches!(host.sweep(), Err(Error::Damaged { .. })));
     let mut found = Found::default();

@@ -181,6 +181,54 @@ fn the_entry_after_the_zeros_of_a_power_cut_is_read() {
 }
 
 #[test]
+fn a_damaged_file_affects_only_its_own_service() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let [_, broken, gone] = ["web", "broken", "gone"].map(|name| {
+        create(node, name, "true");
+        wait_running(node, name, 1);
+        node.skep(&["inspect", "-f", "{{.Id}}", &swarm::container_of(node, name)]).ok()
+    });
+    let (containers, archive) = (node.root.join("containers"), node.root.join("containers/log-archive"));
+    skep(node, "service rm gone").ok();
+    wait_until(LIMIT, "the removal", || (!containers.join(&gone).exists()).then_some(()).ok_or_else(String::new));
+    let configs = [broken, skep(node, "create busybox").ok()].map(|id| containers.join(id).join("config.json"));
+    let saved = configs.clone().map(|path| fs::read(path).unwrap());
+    for path in configs.iter().chain([&archive.join(&gone).join("task.json")]) {
+        fs::write(path, "").unwrap();
+    }
+    assert_eq!(skep(node, "service logs --raw web").ok(), "end");
+    assert_eq!(skep(node, "service logs --raw gone").ok(), "end");
+    skep(node, "service logs broken").fails_saying(1, &["damaged file", "config.json"]);
+    configs.iter().zip(saved).for_each(|(path, content)| fs::write(path, content).unwrap());
+
+    // An entry of unknown age counts as archived at the first boot.
+    skep(node, "system log-archive limits --max-age 100000h").ok();
+    fs::write(archive.join(&gone).join("task.copy.json"), "").unwrap();
+    skep(node, "service logs gone").fails_saying(1, &["damaged file", "task.json"]);
+    fs::write(archive.join("limits.json"), "").unwrap();
+    let remove = format!("system log-archive rm {}", &gone[..12]);
+    skep(node, "system log-archive ls").fails_saying(1, &["both --max-age and --max-size"]);
+    skep(node, "system log-archive limits --max-age 100000h --max-size 1g").ok();
+    assert_eq!(skep(node, "system log-archive ls --format {{.Service}}/{{.Oldest}}").ok(), "(damaged)/unknown");
+    skep(node, &remove).ok();
+    assert_eq!(skep(node, "service logs --raw web").ok(), "end");
+}
+
+#[test]
+fn a_name_that_is_taken_as_an_id_is_reported() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    create(node, "web", "true");
+    let id = skep(node, "service ls -q").ok();
+    let output = node.skep(&["service", "logs", &id[..6]]);
+    assert!(output.stderr.contains("the start of an ID of service web"), "{output}");
+    assert_eq!(node.skep(&["service", "logs", &id]).stderr, "");
+}
+
+#[test]
 fn the_archive_yields_to_its_limits_and_to_a_full_disk() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
@@ -203,6 +251,12 @@ fn the_archive_yields_to_its_limits_and_to_a_full_disk() {
     let filler = (disk.f_bavail - disk.f_blocks / 10) * disk.f_frsize + (700 << 10);
     fs::write(node.root.join("filler"), vec![1; filler as usize]).unwrap();
     wait_output(node, marks, "mark3");
+    assert_eq!(skep(node, "service logs --raw quiet").ok(), "crash\nend");
+
+    // More is lacking than the whole archive could free.
+    fs::write(node.root.join("filler"), vec![1; filler as usize + (3 << 20)]).unwrap();
+    wait_output(node, marks, "");
+    assert_eq!(skep(node, "service logs --raw -n 1 noisy").ok(), "end");
     assert_eq!(skep(node, "service logs --raw quiet").ok(), "crash\nend");
     fs::remove_file(node.root.join("filler")).unwrap();
 
@@ -227,6 +281,7 @@ mod during_upgrade {
                 let client = lab.node(1);
                 assert_eq!(skep(client, "service logs --raw -n 1 shop_web").ok(), "bye 1");
                 assert_eq!(skep(client, "service logs --until 1h shop_web").ok(), "");
+                skep(client, "system log-archive ls --all-nodes").fails_saying(1, &["its version is too old"]);
                 for line in [
                     "service logs --grep bye shop_web",
                     "service logs -n 1 --until 0s shop_web",

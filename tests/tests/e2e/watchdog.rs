@@ -143,6 +143,22 @@ fn a_command_names_a_suspended_lock_holder_and_gives_up() {
 }
 
 #[test]
+fn run_gives_up_on_a_suspended_holder_of_the_namespace_lock() {
+    let lab = Lab::new(1).unwrap();
+    let (node, run) = (lab.node(1), ["run", "--rm", "busybox", "true"]);
+    node.skep(&run).ok();
+    let mut flock = Command::new("flock");
+    flock.arg("--no-fork").arg(node.run_root.join("netns")).args(["sh", "-c", "echo held; kill -STOP $$"]);
+    let mut holder = Followed::start(&mut flock).unwrap();
+    holder.next(1);
+    let refused = run_impatiently(node, &run);
+    kill(Pid::from_raw(holder.pid().cast_signed()), Signal::SIGKILL).unwrap();
+    assert_ne!(refused.code, 0);
+    assert!(refused.stderr.contains(&format!("process {} holds the lock", holder.pid())), "{refused}");
+    node.skep(&run).ok();
+}
+
+#[test]
 fn logout_gives_up_on_a_suspended_lock_holder() {
     let lab = Lab::without_images(1).unwrap();
     let directory = lab.directory().join("docker");

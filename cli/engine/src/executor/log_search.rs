@@ -37,7 +37,7 @@ pub(super) fn search_logs(
     let started = run_blocking_in_span(move || {
         let query = to_query(&search, &options)?;
         if !options.follow {
-            return Ok(search_files(machine, search, query));
+            return Ok(search_files(machine, search, tasks, query));
         }
         let follow = |task| follow_matches(Arc::clone(&machine), task, options.clone(), query.filter.clone());
         Ok(select_all(tasks.into_iter().map(follow)).boxed())
@@ -64,10 +64,16 @@ fn to_query(search: &LogSearch, options: &LogOptions) -> Result<LogQuery, Execut
 }
 
 /// Uses a thread of its own, because a slow client blocks it.
-fn search_files(machine: Arc<ExecutorState>, search: LogSearch, query: LogQuery) -> BoxStream<'static, Batch> {
+fn search_files(
+    machine: Arc<ExecutorState>,
+    search: LogSearch,
+    tasks: Vec<Arc<Task>>,
+    query: LogQuery,
+) -> BoxStream<'static, Batch> {
     let (sender, mut receiver) = mpsc::channel(1);
     let outcome = run_on_own_thread(move || {
-        let mut sink = Batcher { search, sender, batch: Vec::new(), bytes: 0, sent: Instant::now(), has_found: false };
+        let mut sink =
+            Batcher { search, tasks, sender, batch: Vec::new(), bytes: 0, sent: Instant::now(), has_found: false };
         machine.runtime.search_task_logs(&query, &mut sink).map_err(from_runtime_error)?;
         sink.flush();
         Ok(Vec::new())
@@ -115,6 +121,8 @@ fn to_messages(owner: &LogOwner, line: &LogEntry) -> impl Iterator<Item = LogMes
 
 struct Batcher {
     search: LogSearch,
+    /// The selected tasks that the swarm still lists on this node.
+    tasks: Vec<Arc<Task>>,
     sender: mpsc::Sender<Batch>,
     batch: Vec<LogMessage>,
     bytes: usize,
@@ -138,6 +146,17 @@ impl LogSink for Batcher {
             self.batch.push(marker(owner, Timestamp::UNIX_EPOCH));
         }
         is_selected
+    }
+
+    fn may_select(&self, container_name: &str) -> bool {
+        // A task's container is named SERVICE.SLOT.TASK.
+        let mut parts = container_name.rsplitn(3, '.');
+        let (Some(task_id), Some(service)) = (parts.next(), parts.nth(1)) else { return false };
+        let mut owner = LogOwner::default();
+        (owner.task_id, owner.service_name) = (task_id.to_owned(), service.to_owned());
+        self.tasks.iter().any(|task| task.service_annotations.name == service)
+            || self.search.references.iter().any(|reference| owner.is_named(reference))
+            || self.search.stack.as_ref().is_some_and(|stack| service.starts_with(&format!("{stack}_")))
     }
 
     fn line(&mut self, owner: &LogOwner, line: LogEntry) {

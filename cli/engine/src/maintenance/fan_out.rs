@@ -146,6 +146,10 @@ impl Swarm {
             Error::new(ErrorKind::Timeout, format!("no answer within {} s; it may still be working", limit.as_secs()))
         })?;
         let answer = answer.map_err(|error| match error.kind() {
+            // Release 0.2.0 has no status code for this.
+            _ if error.to_string().contains("the node does not understand the request") => {
+                Error::new(ErrorKind::NotSupported, "its version is too old for this command: upgrade it")
+            }
             ErrorKind::NotSupported => {
                 Error::new(ErrorKind::NotSupported, "its version is too old: upgrade it, or run the command there")
             }

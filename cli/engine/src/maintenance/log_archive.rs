@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use skep_runtime::{ArchivedService, LogArchive, LogArchiveLimits, LogSweeper};
 
 use crate::engine::Engine;
-use crate::error::{Result, chain_of};
+use crate::error::{Error, Result, chain_of};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -63,11 +63,19 @@ impl Engine {
             }
             LogArchiveRequest::RemoveAll => removed = archive.remove(|_| true)?,
             LogArchiveRequest::SetLimits { max_age_seconds, max_bytes } => {
-                archive.set_limits(*max_age_seconds, *max_bytes)?
+                archive.set_limits(*max_age_seconds, *max_bytes).map_err(|error| explain_limits_error(error, false))?
             }
         }
-        Ok(LogArchiveReport { limits: archive.limits()?, services: archive.list()?, removed, matched })
+        let limits = archive.limits().map_err(|error| explain_limits_error(error, !removed.is_empty()))?;
+        Ok(LogArchiveReport { limits, services: archive.list()?, removed, matched })
     }
+}
+
+fn explain_limits_error(error: skep_runtime::Error, has_removed: bool) -> Error {
+    let skep_runtime::Error::Damaged { path, .. } = &error else { return error.into() };
+    let done = if has_removed { "the logs were deleted, but " } else { "" };
+    let remedy = "run `skep system log-archive limits` with both --max-age and --max-size";
+    Error::new(error.kind(), format!("{done}{} is damaged, so its limits do not apply: {remedy}", path.display()))
 }
 
 /// Keeps the archive within its limits. Never returns.

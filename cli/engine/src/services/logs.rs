@@ -19,6 +19,8 @@ use crate::time::timestamp;
 const PART_BYTES_MIN: usize = (16 << 10) - 4;
 /// Longer lines are split.
 const LINE_BYTES_MAX: usize = 1 << 20;
+/// The length of the IDs that lists show.
+const SHORT_ID_LENGTH: usize = 12;
 
 /// Selects the log lines to read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -254,12 +256,30 @@ impl ServiceLogReader {
         // An old leader ignores it.
         let until = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
         for message in answer.messages.into_iter().filter(|message| message.timestamp_ns <= until) {
+            if self.request.last_ns.is_empty() {
+                self.report_short_id_match(&message);
+            }
             let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
             *last = message.timestamp_ns.max(*last);
             self.said.extend(reassemble_line(&mut self.begun, message).map(to_found_line));
         }
         if !answer.notice.is_empty() {
             self.queue_notice(answer.notice);
+        }
+    }
+
+    /// The name of a removed service, such as `db`, may also be the start of another service's or task's ID.
+    fn report_short_id_match(&mut self, message: &LogMessage) {
+        let reference = self.request.r#ref.as_str();
+        if let Some(origin) = &message.origin
+            && origin.service_name != reference
+            && reference.len() < SHORT_ID_LENGTH
+            && (message.service_id.starts_with(reference) || message.task_id.starts_with(reference))
+        {
+            let remedy = "for a removed service of that name, use its ID from `skep system log-archive ls --all-nodes`";
+            let notice =
+                format!("{reference} is taken as the start of an ID of service {}; {remedy}", origin.service_name);
+            self.queue_notice(notice);
         }
     }
 

@@ -5,6 +5,7 @@
 //!   limits.json clock.json
 //!   <container id>/
 //!     log[.N[.gz]]                 linked here before the container's directory is deleted
+//!     task.copy.json               read if task.json is damaged
 //!     task.json                    written last and deleted first: without it, the entry does not exist
 //! ```
 
@@ -29,6 +30,9 @@ use crate::records::config::{ContainerRecord, TASK_LABEL};
 use crate::runtime::Runtime;
 
 const MANIFEST: &str = "task.json";
+const MANIFEST_COPY: &str = "task.copy.json";
+/// Listed in place of a service's name if neither manifest can be read.
+const DAMAGED: &str = "(damaged)";
 const LIMITS: &str = "limits.json";
 const LOG: &str = "log";
 /// No node sees all IDs, so a prefix must be long enough to be unambiguous.
@@ -208,7 +212,9 @@ impl LogArchive {
                 }
             }
         }
-        files::store_json(&directory.join(MANIFEST), &Manifest { owner, archived: clock::now(&self.directory)? })?;
+        let manifest = Manifest { owner, archived: clock::now(&self.directory)? };
+        files::store_json(&directory.join(MANIFEST_COPY), &manifest)?;
+        files::store_json(&directory.join(MANIFEST), &manifest)?;
         Ok(skep_common::files::sync_directory(&self.directory)?)
     }
 
@@ -226,7 +232,8 @@ impl LogArchive {
     }
 
     pub(super) fn load_manifest(&self, id: &str) -> Result<Option<Manifest>> {
-        files::load_json(&self.directory.join(id).join(MANIFEST))
+        let load = |name: &str| files::load_json::<Manifest>(&self.directory.join(id).join(name));
+        load(MANIFEST).or_else(|error| load(MANIFEST_COPY).ok().flatten().map(Some).ok_or(error))
     }
 
     /// The entries, and the IDs of the incomplete ones.
@@ -234,8 +241,12 @@ impl LogArchive {
         let (mut entries, mut incomplete) = (Vec::new(), Vec::new());
         for id in self.ids()? {
             let manifest = match self.load_manifest(&id) {
-                // It still takes space, so it counts as the oldest task of a nameless service.
-                Err(Error::Damaged { .. }) => Some(Manifest::default()),
+                // It still takes space, so it counts as the oldest task, and can be removed by its directory's name.
+                Err(Error::Damaged { .. }) => {
+                    let owner =
+                        LogOwner { service_id: id.clone(), service_name: DAMAGED.to_owned(), ..LogOwner::default() };
+                    Some(Manifest { owner, archived: 0 })
+                }
                 loaded => loaded?,
             };
             match manifest {

@@ -15,8 +15,30 @@ const ENTRIES_MAX: u64 = 5000;
 /// The archive leaves a tenth of the disk free, or this much if that is less.
 const FREE_BYTES: u64 = 5 << 30;
 const FREE_INODES: u64 = 50_000;
-/// A directory, a manifest and at least one log file.
-const INODES_PER_ENTRY: u64 = 3;
+/// A directory, two manifests and at least one log file.
+const INODES_PER_ENTRY: u64 = 4;
+/// On a full disk the archive keeps a hundredth of the disk, or this much if that is less. Deleting that would not relieve
+/// the disk, and the logs may tell what has filled it.
+const FLOOR_BYTES: u64 = 64 << 20;
+const FLOOR_INODES: u64 = 2000;
+
+/// The shortage of a disk's bytes or inodes.
+#[derive(Debug, Clone, Copy)]
+struct Pressure {
+    lacking: u64,
+    floor: u64,
+}
+
+impl Pressure {
+    fn new(total: u64, available: u64, free_max: u64, floor_max: u64) -> Self {
+        Self { lacking: free_max.min(total / 10).saturating_sub(available), floor: floor_max.min(total / 100) }
+    }
+
+    /// How much an archive that uses `used` must free.
+    fn excess(self, used: u64) -> u64 {
+        self.lacking.min(used.saturating_sub(self.floor))
+    }
+}
 
 /// Applies an archive's limits. It remembers enough to leave an unchanged archive unread.
 #[derive(Debug)]
@@ -26,12 +48,15 @@ pub struct LogSweeper {
     modified: Option<SystemTime>,
     /// When the next sweep is due, by the archive's clock.
     due: u64,
+    /// What the archive used before the last sweep.
+    used_bytes: u64,
+    used_inodes: u64,
 }
 
 impl LogSweeper {
     /// A sweeper whose first sweep is due.
     pub fn new(archive: LogArchive) -> Self {
-        Self { archive, modified: None, due: 0 }
+        Self { archive, modified: None, due: 0, used_bytes: 0, used_inodes: 0 }
     }
 
     /// Deletes what exceeds the limits. Cheap enough to be called every few seconds.
@@ -46,18 +71,19 @@ impl LogSweeper {
         };
         let disk = statvfs(directory).map_err(|errno| Error::file_error("measure", directory)(errno.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let lacking_bytes = FREE_BYTES.min(bytes(disk.blocks()) / 10).saturating_sub(bytes(disk.blocks_available()));
-        let lacking_inodes = FREE_INODES.min(disk.files() / 10).saturating_sub(disk.files_available());
+        let space = Pressure::new(bytes(disk.blocks()), bytes(disk.blocks_available()), FREE_BYTES, FLOOR_BYTES);
+        let inodes = Pressure::new(disk.files(), disk.files_available(), FREE_INODES, FLOOR_INODES);
+        let must_shrink = space.excess(self.used_bytes) > 0 || inodes.excess(self.used_inodes) > 0;
         let now = clock::now(directory)?;
-        if modified != self.modified || now >= self.due || lacking_bytes > 0 || lacking_inodes > 0 {
-            self.due = self.sweep(now, lacking_bytes, lacking_inodes)?;
+        if modified != self.modified || now >= self.due || must_shrink {
+            self.due = self.sweep(now, space, inodes)?;
             self.modified = modified;
         }
         Ok(())
     }
 
     /// Returns when the next sweep is due.
-    fn sweep(&self, now: u64, lacking_bytes: u64, lacking_inodes: u64) -> Result<u64> {
+    fn sweep(&mut self, now: u64, space: Pressure, inodes: Pressure) -> Result<u64> {
         let archive = &self.archive;
         // Unreadable limits may have been higher than the defaults, so they delete nothing.
         let stored = archive.limits();
@@ -69,9 +95,12 @@ impl LogSweeper {
         let due = entries.iter().map(expiry).fold(now.saturating_add(clock::SAVE_INTERVAL), u64::min);
         let latest = entries.iter().map(|entry| entry.manifest.archived).max();
 
-        let room = entries.iter().map(Entry::bytes).sum::<u64>().saturating_sub(lacking_bytes);
+        self.used_bytes = entries.iter().map(Entry::bytes).sum();
+        self.used_inodes = entries.len() as u64 * INODES_PER_ENTRY;
+        let (lacking_bytes, lacking_inodes) = (space.excess(self.used_bytes), inodes.excess(self.used_inodes));
+        let room = self.used_bytes - lacking_bytes;
         let count = (entries.len() as u64).saturating_sub(lacking_inodes.div_ceil(INODES_PER_ENTRY));
-        if !entries.is_empty() && (lacking_bytes > 0 || lacking_inodes > 0) {
+        if lacking_bytes > 0 || lacking_inodes > 0 {
             tracing::warn!(lacking_bytes, lacking_inodes, "deleting archived task logs: the disk is nearly full");
         }
         evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), room.min(limits.max_bytes)));

@@ -67,6 +67,10 @@ pub struct LogQuery {
 pub trait LogSink {
     /// Whether to search this task's log.
     fn select(&mut self, owner: &LogOwner) -> bool;
+    /// Whether a container of this name, whose record cannot be read, may belong to a selected task.
+    fn may_select(&self, _container_name: &str) -> bool {
+        true
+    }
     /// A matching line.
     fn line(&mut self, owner: &LogOwner, line: LogEntry);
     /// A container's log has been searched up to its line of this time.
@@ -140,7 +144,12 @@ impl Runtime {
                         None => sink.failed(Error::LogNotReadable),
                     }
                 }
-                Some(Err(error)) => sink.failed(error),
+                Some(Err(error)) => {
+                    let names = self.reserved_names_of(id)?;
+                    if names.is_empty() || names.iter().any(|name| sink.may_select(name)) {
+                        sink.failed(error);
+                    }
+                }
                 None => {}
             }
         }
