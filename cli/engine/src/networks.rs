@@ -166,7 +166,11 @@ impl Engine {
     /// # Errors
     /// As [`Self::inspect_network`].
     pub fn inspect_network_blocking(&self, name: &str) -> Result<Option<Network>> {
-        match self.local_network_view(name)? {
+        let local = match self.local_network_view(name) {
+            Err(error) if error.kind() == ErrorKind::BadArgument && self.is_in_swarm() => None,
+            local => local?,
+        };
+        match local {
             Some(view)
                 if is_local_scope(&view)
                     && view.definition.as_ref().is_some_and(|network| is_unambiguously_local(network, name)) =>
@@ -210,7 +214,15 @@ impl Engine {
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`] if the prefix matches both a local and a swarm network, or
     /// the swarm cannot be queried.
     pub(crate) async fn resolve_network(&self, name: &str) -> Result<ResolvedNetwork> {
-        let local = self.local_network_view_async(name).await?.filter(is_local_scope);
+        let local = match self.local_network_view_async(name).await {
+            // Several local IDs begin with the name.
+            Err(error) if error.kind() == ErrorKind::BadArgument => {
+                let exact =
+                    self.get_swarm_network(name.to_owned()).await.ok().filter(|it| matches_id_or_name(it, name));
+                return exact.map(|answer| ResolvedNetwork::Swarms(Box::new(answer))).ok_or(error);
+            }
+            local => local?.filter(is_local_scope),
+        };
         match (self.get_swarm_network(name.to_owned()).await, local) {
             (Err(error), Some(view)) if error.kind() == ErrorKind::NotAManager && has_name(&view, name) => {
                 Ok(ResolvedNetwork::Machines(Box::new(view)))

@@ -62,6 +62,24 @@ fn an_unspecified_subnet_requests_a_size() {
 }
 
 #[test]
+fn a_swarm_networks_name_wins_over_local_ids_that_begin_with_it() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    let mut seen = std::collections::BTreeSet::new();
+    let ids = (0..17).map(|number| skep(node, &format!("network create local{number}")).ok());
+    let name = ids.map(|id| id[..1].to_owned()).find(|digit| !seen.insert(digit.clone())).unwrap();
+    for command in [format!("network rm {name}"), format!("create --network {name} busybox")] {
+        let refused = skep(node, &command);
+        assert!(refused.code != 0 && refused.stderr.contains("ambiguous"), "{refused}");
+    }
+    skep(node, &format!("network create -d overlay {name}")).ok();
+    assert_eq!(node.skep(&["network", "inspect", "-f", "{{.Driver}}", &name]).ok(), "overlay");
+    skep(node, &format!("network rm {name}")).ok();
+    assert_eq!(skep(node, "network ls -q --filter name=local").ok().lines().count(), seen.len() + 1);
+}
+
+#[test]
 fn a_hosts_entry_may_have_aliases() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);

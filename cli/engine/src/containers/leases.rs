@@ -58,7 +58,11 @@ impl Engine {
                     if crate::networks::is_unambiguously_local(&network, name) && !network.is_swarms
                         || !self.is_in_swarm() => {}
                 Ok(_) => overlays.push(index),
-                Err(skep_net::Error::NetworkNotFound { .. }) if self.is_in_swarm() => overlays.push(index),
+                Err(skep_net::Error::NetworkNotFound { .. } | skep_net::Error::NetworkAmbiguous { .. })
+                    if self.is_in_swarm() =>
+                {
+                    overlays.push(index)
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -102,8 +106,12 @@ impl Engine {
         hostname: Option<&str>,
         endpoint: &mut EndpointConfig,
     ) -> Result<Option<Lease>> {
-        let local = runtime.net().networks().get(&endpoint.network).ok().filter(|network| !network.is_swarms);
-        let local = local.map(|network| network.id.to_string());
+        let local = runtime.net().networks().get(&endpoint.network);
+        if matches!(local, Err(skep_net::Error::NetworkAmbiguous { .. })) {
+            // Fails unless a swarm network has exactly this name.
+            self.resolve_network(&endpoint.network).await?;
+        }
+        let local = local.ok().filter(|network| !network.is_swarms).map(|network| network.id.to_string());
         if local.is_some() {
             match self.resolve_network(&endpoint.network).await {
                 Ok(ResolvedNetwork::Machines(view)) => {

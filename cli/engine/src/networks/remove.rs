@@ -88,7 +88,11 @@ impl Engine {
                 Ok(true)
             }
             Ok(_) => Ok(false),
-            Err(skep_net::Error::NetworkNotFound { .. }) if self.is_in_swarm() => Ok(false),
+            Err(skep_net::Error::NetworkNotFound { .. } | skep_net::Error::NetworkAmbiguous { .. })
+                if self.is_in_swarm() =>
+            {
+                Ok(false)
+            }
             Err(error) => Err(error.into()),
         }
     }
