@@ -38,8 +38,11 @@ fn a_swarm_is_upgraded_under_load_without_a_failed_request_or_a_restarted_task()
     wait_running(asked, "web", 4);
     swarm::wait_answers(&lab, 8080, 4);
     let before = processes(&lab, "web.");
-    let upgrade =
-        |flags: &[&str]| asked.skep(&[&["swarm", "upgrade", "--from", release.to_str().unwrap()], flags].concat());
+    let upgrade = |flags: &[&str]| {
+        let arguments = [&["swarm", "upgrade", "--from", release.to_str().unwrap()], flags].concat();
+        // On a busy machine, each of the four nodes takes half a minute.
+        asked.spawn(&arguments).unwrap().finish(Duration::from_secs(400)).unwrap()
+    };
 
     let plan = upgrade(&["--dry-run"]).ok();
     let roles: Vec<&str> = plan.lines().skip(1).map(|line| line.split_whitespace().nth(1).unwrap()).collect();
