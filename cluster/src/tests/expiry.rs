@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::{ClusterSpec, InitRequest, LocalState, NodeRole};
+use crate::api::{ClusterSpec, GetStatusRequest, InitRequest, LocalState, NodeRole};
 
 use super::lab::{TestNode, eventually, is_ready};
 use super::spans::Log;
@@ -214,4 +214,21 @@ async fn a_new_certificate_that_could_not_be_loaded_is_loaded_later() {
     let worker = TestNode::start("w1");
     worker.clock.forward(HOUR * 50);
     eventually("a node joins", || async { worker.join(&token, &manager).await.ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workers_wrong_clock_is_a_problem_until_it_is_corrected() {
+    let (manager, worker) = (TestNode::start("m1"), TestNode::start("w1"));
+    manager.init().await;
+    worker.join(&manager.tokens().await.0, &manager).await.unwrap();
+    let id = worker.id().await;
+    let is_listed = || async {
+        let status = manager.client().await.get_status(GetStatusRequest { with_details: true }).await.ok()?;
+        let is_listed = status.problems.iter().any(|problem| problem.kind == "clock" && problem.object_id == id);
+        status.nodes.contains_key(&id).then_some(is_listed)
+    };
+    worker.clock.forward(HOUR);
+    eventually("the problem", || async { is_listed().await?.then_some(()) }).await;
+    worker.clock.correct();
+    eventually("its end", || async { (!is_listed().await?).then_some(()) }).await;
 }
