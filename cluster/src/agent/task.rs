@@ -388,7 +388,9 @@ impl TaskManager {
         };
         let lease = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
-        let outcome = traced(span, crate::liveness::waiting("its container to start", self.controller.start(&blobs, lease))).await;
+        let outcome =
+            traced(span, crate::liveness::waiting("its container to start", self.controller.start(&blobs, lease)))
+                .await;
         if std::mem::replace(&mut self.was_started, true) {
             self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
         }
@@ -560,7 +562,11 @@ impl TaskManager {
 
     async fn shut_down_container(&self) -> Result<(), ExecutorError> {
         let span = tracing::info_span!(target: TRACED, "stop", error = Empty);
-        self.run_while_forwarding_lease(traced(span, crate::liveness::waiting("its container to stop", self.controller.shutdown()))).await
+        self.run_while_forwarding_lease(traced(
+            span,
+            crate::liveness::waiting("its container to stop", self.controller.shutdown()),
+        ))
+        .await
     }
 
     fn has_overlay_address(&self) -> bool {

@@ -80,9 +80,9 @@ use crate::volumes::driver::StepTransport;
 
 pub(crate) use self::idempotency::REQUEST_METADATA;
 #[cfg(test)]
-pub(crate) use release_driver::ReleaseDriver;
-#[cfg(test)]
 pub(crate) use crate::store::runs::list_job_runs;
+#[cfg(test)]
+pub(crate) use release_driver::ReleaseDriver;
 pub(crate) use services::count_service_tasks;
 
 type Stream<T> = BoxStream<'static, Result<T, Error>>;

@@ -97,7 +97,7 @@ impl Node {
     }
 
     /// Whether the node cannot write or cannot change its networks. Running tasks may continue, but none can start.
-    pub(crate) fn has_disk_error(&self) -> bool {
+    pub(crate) fn is_unready(&self) -> bool {
         self.unready_reason().is_some()
     }
 
@@ -129,7 +129,7 @@ impl Node {
     pub fn may_take_tasks(&self) -> bool {
         self.status.state == NodeState::Ready
             && self.spec.availability == NodeAvailability::Active
-            && !self.has_disk_error()
+            && !self.is_unready()
     }
 
     /// Whether the tasks that are there may stay.

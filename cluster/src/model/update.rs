@@ -98,7 +98,7 @@ impl Service {
 
     /// Whether an update skips a slot: its next task could only run on `node`, which accepts none.
     pub fn update_skips_slot(&self, place: &TaskSlot, node: &Node) -> bool {
-        let takes_none = node.spec.availability != NodeAvailability::Active || node.has_disk_error();
+        let takes_none = node.spec.availability != NodeAvailability::Active || node.is_unready();
         takes_none && self.required_node_for_slot(place) == Some(node.id.as_str())
     }
 

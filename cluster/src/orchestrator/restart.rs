@@ -68,7 +68,7 @@ pub(crate) fn eviction_reason(context: &Context<'_>, task: &Task) -> Option<&'st
     if node.is_down() {
         return Some("its node is down");
     }
-    if node.has_disk_error() && task.state() < TaskState::Running && restart_policy_allows_restart(task) {
+    if node.is_unready() && task.state() < TaskState::Running && restart_policy_allows_restart(task) {
         let service = context.view.services().get(&task.service_id);
         if service.is_some_and(|service| service.required_node_for_slot(&task.task_slot()).is_none()) {
             return Some(match node.has_network_error() {

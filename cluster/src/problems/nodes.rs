@@ -140,8 +140,7 @@ fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, f
     if disks.is_empty() {
         found.mark_unknown(Kind::Disk, &node.id);
     }
-    let refusal =
-        (node.has_disk_error() && !node.has_network_error()).then(|| format!("the node {}", node.status.message));
+    let refusal = (node.is_unready() && !node.has_network_error()).then(|| format!("the node {}", node.status.message));
     let cause = disks.iter().filter_map(|disk| describe_disk(disk, limit)).chain(refusal).join("; ");
     if !cause.is_empty() {
         let remedy =

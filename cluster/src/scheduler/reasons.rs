@@ -97,7 +97,7 @@ fn unavailability_label(node: &Node) -> &'static str {
         NodeAvailability::Drain => "drained",
         NodeAvailability::Pause => "paused",
         NodeAvailability::Active if node.has_network_error() => "unable to change networks",
-        NodeAvailability::Active if node.has_disk_error() => "unable to write",
+        NodeAvailability::Active if node.is_unready() => "unable to write",
         NodeAvailability::Active => "not heard of",
     }
 }

@@ -84,7 +84,7 @@ fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
 fn is_same_for_tasks(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) => {
-            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.has_disk_error());
+            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.is_unready());
             of(before) == of(now)
                 && before.spec == now.spec
                 && before.description == now.description
