@@ -9,6 +9,7 @@
 mod codec;
 mod disk;
 mod disk_full;
+mod disk_handover;
 mod election;
 mod encryption;
 mod files;

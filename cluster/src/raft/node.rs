@@ -109,7 +109,7 @@ pub(crate) struct RaftNode {
     pristine: bool,
     log: Log,
     snapshots: Arc<SnapshotFile>,
-    room: DiskSpace,
+    pub(super) room: DiskSpace,
     /// Total bytes of in-flight transactions.
     submitted: Arc<AtomicUsize>,
     /// Timed-out proposals, newest first.

@@ -36,6 +36,7 @@ pub(crate) struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
     /// Held during a check.
     until: Mutex<Deadlines>,
+    has_handed_over_for_space: Mutex<bool>,
 }
 
 #[derive(Default)]
@@ -47,15 +48,19 @@ struct Deadlines {
 impl ReachabilityMonitor {
     /// Creates the monitor, which is shared across all of this member's terms.
     pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
-        Self { raft, until: Mutex::default() }
+        Self { raft, until: Mutex::default(), has_handed_over_for_space: Mutex::default() }
     }
 
-    /// Checks periodically for as long as it is polled.
+    /// Checks the port and the disk periodically, for as long as it is polled.
     pub(crate) async fn run_periodic_checks(&self) {
-        loop {
-            self.sleep_scaled(CHECK_INTERVAL_MS).await;
-            self.check_leader_reachability().await;
-        }
+        let port = async {
+            loop {
+                self.sleep_scaled(CHECK_INTERVAL_MS).await;
+                self.check_leader_reachability().await;
+            }
+        };
+        let mut has_handed_over = self.has_handed_over_for_space.lock().await;
+        tokio::join!(port, self.raft.hand_over_when_disk_is_full(&mut has_handed_over));
     }
 
     /// Transfers leadership if necessary. Returns whether silent nodes should get a fresh timeout: they could not
