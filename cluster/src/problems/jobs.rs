@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use skep_common::duration::SECOND_NS;
+
 use super::services::{State, Subject, Summary};
 use super::{Evaluation, Kind, Object};
 use crate::api::{JobRun, ServiceOutcome};
@@ -12,6 +14,8 @@ use crate::store::runs::list_job_runs;
 const STOPPED_RUNS_LIMIT: usize = 3;
 /// A cron job hangs when this many runs have begun since any had a result, and still run.
 const UNFINISHED_RUNS_LIMIT: usize = 4;
+/// How long the run that replaces a stopped one may take to appear.
+const NEXT_RUN_GRACE_NS: i64 = 10 * SECOND_NS;
 
 pub(super) fn check(subject: &Subject<'_>, found: &mut Evaluation) -> Summary {
     let (service, object) = (subject.service, Object::service(subject.service));
@@ -67,7 +71,15 @@ fn are_runs_piling_up(subject: &Subject<'_>, runs: &[JobRun]) -> bool {
         && unfinished.iter().any(|run| Some(subject.context.age_ns(run.started_ns) / 2) > longest_ns)
 }
 
-/// Reports a skipped run. Returns why and when the last run with a result has failed.
+/// Whether something other than an update, such as a drain, has stopped the run.
+fn was_interrupted(subject: &Subject<'_>, run: &JobRun) -> bool {
+    let mut tasks = subject.tasks.iter().filter(|task| task.job_iteration == run.iteration);
+    run.state() == TaskState::Shutdown
+        && subject.context.age_ns(run.ended_ns) >= NEXT_RUN_GRACE_NS
+        && tasks.all(|task| task.state() > TaskState::Running && task.spec_version == subject.service.spec_version)
+}
+
+/// Reports a skipped or interrupted run. Returns why and when the last run with a result has failed.
 fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, i64)> {
     let (context, object) = (subject.context, Object::service(subject.service));
     let runs = list_job_runs(context.view, subject.service);
@@ -80,6 +92,11 @@ fn check_runs(subject: &Subject<'_>, found: &mut Evaluation) -> Option<(String, 
         Some(run) if run.state() == TaskState::Missed => {
             found.add(Kind::JobMissed, object, format!("a run was skipped: {}", run.err), remedy()).since_ns =
                 run.started_ns;
+        }
+        Some(run) if runs.first() == Some(run) && was_interrupted(subject, run) => {
+            let remedy = format!("`skep service update --force {}` runs it now", subject.service.name());
+            found.add(Kind::JobMissed, object, "the last run was stopped before it completed", remedy).since_ns =
+                run.ended_ns;
         }
         Some(_) => {}
         None => found.mark_unknown(Kind::JobMissed, object.id),

@@ -22,6 +22,9 @@ pub fn no_leader(error: &str) -> Problem {
 
 pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
     let (view, managers) = (context.view, &context.reports.managers);
+    if context.reports.is_store_frozen {
+        found.add_unchecked("the leader cannot store changes, so the states of tasks and nodes may be out of date");
+    }
     let mut failed = Vec::new();
     for (id, report) in managers {
         let name = view.node_name(id);
@@ -50,8 +53,11 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
     }
     let (working, majority) = (managers.len() - failed.len(), managers.len() / 2 + 1);
     if !failed.is_empty() && working <= majority {
-        let effect =
-            if working < majority { "the swarm cannot be changed" } else { "one more failure loses the quorum" };
+        let effect = if working < majority || context.reports.is_store_frozen {
+            "the swarm cannot be changed"
+        } else {
+            "one more failure loses the quorum"
+        };
         let cause = format!("only {working} of {} managers work, so {effect}", managers.len());
         let names = list_names(failed);
         let remedy = if managers.values().any(|report| *report == ManagerReport::Unreachable) {

@@ -42,6 +42,8 @@ pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
     /// The voters of Raft.
     pub managers: BTreeMap<NodeId, managers::ManagerReport>,
+    /// The leader cannot write its log, so the view may be out of date.
+    pub is_store_frozen: bool,
     /// The routes of the view.
     pub routes: Arc<Resolved>,
     pub probes: BTreeMap<ServiceId, Arc<probes::Probe>>,

@@ -75,6 +75,7 @@ impl Monitor {
         let mut reports = lock(&self.gathered).clone();
         reports.nodes = self.nodes.snapshot();
         reports.managers = self.manager_reports(&view);
+        reports.is_store_frozen = self.raft.as_ref().is_some_and(|raft| raft.storage_error().is_some());
         reports.routes = history.routes.resolve(&view);
         let mut evaluation = evaluate(&view, &reports, now_ns);
         let mut earlier = std::mem::take(&mut history.open);

@@ -59,6 +59,11 @@ fn a_manager_on_a_full_disk_answers_says_so_and_goes_on_when_there_is_room() {
     let listed = one.skep(&["node", "ls"]).ok();
     assert!(listed.contains("Leader (no space left on device at"), "{listed}");
     assert!(one.skep(&["info"]).ok().contains("no space left on device at"));
+    wait_until(Duration::from_secs(60), "an incomplete status", || {
+        change(999);
+        let status = one.skep(&["status", "--kind", "service-down"]);
+        (status.code != 0 && status.to_string().contains("out of date")).then_some(()).ok_or(status.to_string())
+    });
 
     disk.empty();
     wait_until(Duration::from_secs(20), "changes to be taken again", || {
@@ -69,6 +74,29 @@ fn a_manager_on_a_full_disk_answers_says_so_and_goes_on_when_there_is_room() {
         let listed = one.skep(&["node", "ls"]).ok();
         (!listed.contains("no space")).then_some(()).ok_or(listed)
     });
+}
+
+#[test]
+fn a_leader_on_a_full_disk_hands_over() {
+    let lab = Lab::without_images(3).unwrap();
+    let disks = Vec::from_iter(lab.nodes.iter().map(SmallDisk::under));
+    swarm::form(&lab, 3);
+    let leader = swarm::wait_leader(&lab);
+    let (full, others): (Vec<_>, Vec<_>) = disks.iter().partition(|disk| disk.0.name == leader.name);
+    let other = others[0].0;
+    other.skep(&["service", "create", "-d", "--no-resolve-image", "--replicas", "0", "--name", "web", "busybox"]).ok();
+    full[0].fill();
+    // More than the log has preallocated.
+    for number in 0..15 {
+        let label = format!("a={number}{}", "x".repeat(100_000));
+        wait_until(Duration::from_secs(120), "a leader that can write", || {
+            let update = other.skep(&["service", "update", "-d", "--no-resolve-image", "--label-add", &label, "web"]);
+            (update.code == 0).then_some(()).ok_or(update.stderr)
+        });
+    }
+    let roles = other.skep(&["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).ok();
+    assert!(!roles.contains(&format!("{} Leader", leader.name)), "{roles}");
+    full[0].empty();
 }
 
 #[test]

@@ -151,6 +151,21 @@ fn a_cron_job_whose_runs_are_all_replaced_has_failed() {
 }
 
 #[test]
+fn a_cron_run_that_a_drain_has_stopped_is_missed() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let _agent = start_manager(node);
+    create_server(node, "report", "--mode cron --schedule @yearly");
+    run(node, "service update -d --force report").ok();
+    wait_until(LIMIT, "the run", || (!run(node, "ps -q").ok().is_empty()).then_some(()).ok_or(String::new()));
+    run(node, "node update --availability drain node1").ok();
+    wait_problems(node, &["job-missed report"]);
+    run(node, "node update --availability active node1").ok();
+    run(node, "service update -d --force --args true report").ok();
+    wait_problems(node, &[]);
+}
+
+#[test]
 fn a_cron_job_whose_runs_pile_up_has_failed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
