@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "alerts.proto",
         "backups.proto",
         "releases.proto",
+        "route_settings.proto",
         "routes.proto",
         "status.proto",
         "certificates.proto",

@@ -46,6 +46,8 @@ record_bodies! {
     AlertTarget "alert-target",
     AlertSilence "alert-silence",
     AlertSettings "alert-settings",
+    ProxyOptions "proxy-options",
+    TraefikConfig "traefik-config",
 }
 
 fn record_id<T: RecordBody>(key: &str) -> String {

@@ -1,0 +1,1 @@
+//! Publishes the TXT records of ACME's DNS-01 challenge.

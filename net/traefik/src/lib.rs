@@ -1,0 +1,1 @@
+//! Reads Traefik's own files, and compares its routing with skep's.
