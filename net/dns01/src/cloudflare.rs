@@ -1,0 +1,174 @@
+//! Cloudflare's API, version 4, with an API token.
+
+use std::net::IpAddr;
+
+use hickory_proto::rr::Name;
+use reqwest::{Method, RequestBuilder, StatusCode, Url};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use skep_common::human::ellipsis;
+
+use crate::fields::{Fields, unquote};
+use crate::http::{Endpoint, bare_host, parse_token, parse_url};
+use crate::{Change, Error, HttpClients, Result, ancestors, display_name};
+
+const API_URL: &str = "https://api.cloudflare.com/client/v4";
+const TTL_SECONDS: u32 = 120;
+/// The error codes for a record that exists with the same content.
+const RECORD_EXISTS: &[u32] = &[81057, 81058];
+const RECORD_MISSING: &[u32] = &[81044];
+const DETAIL_CHARS_MAX: usize = 200;
+
+pub(crate) struct Cloudflare {
+    url: Url,
+    token: String,
+    /// For tokens that may not list zones.
+    zone_id: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Envelope {
+    success: bool,
+    errors: Option<Vec<ApiError>>,
+    result: Value,
+}
+
+#[derive(Deserialize)]
+struct ApiError {
+    code: u32,
+    message: String,
+}
+
+#[derive(Deserialize)]
+struct Zone {
+    id: String,
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    id: String,
+    content: String,
+}
+
+impl Cloudflare {
+    pub(crate) fn parse(fields: &mut Fields<'_>) -> Result<Self> {
+        let token = fields.required("token", "an API token, in ASCII without spaces", parse_token)?;
+        let zone_id = fields.optional("zone-id", "32 hexadecimal digits", |text| {
+            (text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| text.to_owned())
+        })?;
+        let is_loopback = |url: &Url| bare_host(url).parse().is_ok_and(|address: IpAddr| address.is_loopback());
+        let url = fields.optional("url", "an https:// URL without a user or a fragment", |text| {
+            parse_url(text).filter(|url| url.scheme() == "https" || is_loopback(url))
+        })?;
+        let url = url.map_or_else(|| Url::parse(API_URL), Ok).map_err(|error| Error::new(error.to_string()))?;
+        Ok(Self { url, token, zone_id })
+    }
+
+    pub(crate) async fn apply(
+        &self,
+        clients: &dyn HttpClients,
+        change: Change,
+        name: &Name,
+        value: &str,
+    ) -> Result<()> {
+        let api = Api { endpoint: Endpoint::new(clients, "Cloudflare's API", &self.url)?, token: &self.token };
+        let zone_id = match &self.zone_id {
+            Some(id) => id.clone(),
+            None => api.find_zone(name).await?,
+        };
+        match change {
+            Change::Add => api.add(&zone_id, &display_name(name), value).await,
+            Change::Remove => api.remove(&zone_id, &display_name(name), value).await,
+        }
+    }
+}
+
+struct Api<'a> {
+    endpoint: Endpoint<'a>,
+    token: &'a str,
+}
+
+impl Api<'_> {
+    /// Uses the API instead of DNS, where a private view may have other zones.
+    async fn find_zone(&self, name: &Name) -> Result<String> {
+        for candidate in ancestors(name) {
+            let candidate = display_name(&candidate);
+            if candidate.starts_with('_') || !candidate.contains('.') {
+                continue;
+            }
+            let zones: Vec<Zone> = self.list(&["zones"], &[("name", &candidate), ("status", "active")]).await?;
+            if let Some(zone) = zones.into_iter().find(|zone| is_same_name(&zone.name, &candidate)) {
+                return Ok(zone.id);
+            }
+        }
+        Err(Error::new(format!(
+            "Cloudflare lists no active zone for {}: give the token access to the zone, or set zone-id in the secret",
+            display_name(name)
+        )))
+    }
+
+    async fn add(&self, zone_id: &str, name: &str, value: &str) -> Result<()> {
+        let record = json!({"type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL_SECONDS});
+        let created = self.call(self.endpoint.post(&["zones", zone_id, "dns_records"], &record), RECORD_EXISTS).await?;
+        // The API appends the zone's name to a name outside the zone.
+        if created["name"].as_str().is_some_and(|stored| !is_same_name(stored, name)) {
+            self.remove(zone_id, name, value).await?;
+            return Err(Error::new(format!(
+                "{name} is outside the zone of the secret's zone-id: correct or remove it"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The value is a unique digest, so one page holds all matches.
+    async fn remove(&self, zone_id: &str, name: &str, value: &str) -> Result<()> {
+        // The prefix also finds a record to which the API has appended the zone's name.
+        let filters = [("type", "TXT"), ("name.startswith", name), ("content.contains", value)];
+        let records: Vec<Record> = self.list(&["zones", zone_id, "dns_records"], &filters).await?;
+        for record in records {
+            // The filters ignore case.
+            if unquote(&record.content) == value {
+                let request =
+                    self.endpoint.request(Method::DELETE, &["zones", zone_id, "dns_records", &record.id], &[]);
+                self.call(request, RECORD_MISSING).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn list<T: DeserializeOwned>(&self, path: &[&str], filters: &[(&str, &str)]) -> Result<Vec<T>> {
+        let result = self.call(self.endpoint.request(Method::GET, path, filters), &[]).await?;
+        serde_json::from_value(result)
+            .map_err(|_| Error::new("Cloudflare's API sends a list in an unknown format: check the secret's url"))
+    }
+
+    /// Returns the response's `result`. The `harmless` error codes count as success.
+    async fn call(&self, request: RequestBuilder, harmless: &[u32]) -> Result<Value> {
+        let (status, body) = self.endpoint.send(request.bearer_auth(self.token)).await?;
+        let Envelope { success, errors, result } = serde_json::from_slice(&body).unwrap_or_default();
+        let errors = errors.unwrap_or_default();
+        let detail = match errors.iter().find(|error| !harmless.contains(&error.code)) {
+            Some(error) => format!("error {}: {}", error.code, error.message.replace(self.token, "TOKEN")),
+            None if !errors.is_empty() => return Ok(Value::Null),
+            // The reference gives a deletion's response without `success`.
+            None if status.is_success() && (success || result["id"].is_string()) => return Ok(result),
+            None => "without a result".to_owned(),
+        };
+        let remedy = match status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            true => "this is usually temporary",
+            false => "check that the token is valid, and may read the zone and edit its DNS records",
+        };
+        Err(Error::new(format!(
+            "Cloudflare's API answers {status} ({}): {remedy}",
+            ellipsis(&detail, DETAIL_CHARS_MAX)
+        )))
+    }
+}
+
+/// The API may return an internationalised name in Unicode.
+fn is_same_name(returned: &str, ascii: &str) -> bool {
+    Name::from_str_relaxed(returned).is_ok_and(|name| display_name(&name) == ascii)
+}

@@ -1,0 +1,71 @@
+//! The `key=value` lines of a secret. Any part of it may be a credential, so errors quote only keys that this crate knows.
+
+use std::collections::BTreeMap;
+
+use crate::{Error, Result};
+
+const SECRET_BYTES_MAX: usize = 16 << 10;
+
+pub(crate) struct Fields<'a> {
+    /// The line number and the value of each key that has not been read.
+    unread: BTreeMap<&'a str, (usize, &'a str)>,
+    known: Vec<&'static str>,
+}
+
+impl<'a> Fields<'a> {
+    pub(crate) fn parse(secret: &'a [u8]) -> Result<Self> {
+        if secret.len() > SECRET_BYTES_MAX {
+            return Err(Error::new(format!("it is larger than {} KiB", SECRET_BYTES_MAX >> 10)));
+        }
+        let text = str::from_utf8(secret).ok().filter(|text| !text.contains('\0'));
+        let text = text.ok_or_else(|| Error::new("it is in UTF-16, Latin-1 or another encoding: save it as UTF-8"))?;
+        let mut unread = BTreeMap::new();
+        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let Some((key, value)) = line.split_once('=') else {
+                return Err(Error::new(format!("line {number} is not KEY=VALUE, as in provider=cloudflare")));
+            };
+            if let Some((first, _)) = unread.insert(key.trim(), (number, unquote(value.trim()))) {
+                return Err(Error::new(format!("line {number} repeats the key of line {first}: remove one of them")));
+            }
+        }
+        Ok(Self { unread, known: Vec::new() })
+    }
+
+    /// Reads a key if it is there. `expected` describes what `parse` accepts.
+    pub(crate) fn optional<T>(
+        &mut self,
+        key: &'static str,
+        expected: &str,
+        parse: impl FnOnce(&'a str) -> Option<T>,
+    ) -> Result<Option<T>> {
+        self.known.push(key);
+        let Some((number, value)) = self.unread.remove(key) else { return Ok(None) };
+        if value.is_empty() {
+            return Err(Error::new(format!("line {number}: {key} is empty, but must be {expected}")));
+        }
+        parse(value).map(Some).ok_or_else(|| Error::new(format!("line {number}: {key} must be {expected}")))
+    }
+
+    pub(crate) fn required<T>(
+        &mut self,
+        key: &'static str,
+        expected: &str,
+        parse: impl FnOnce(&'a str) -> Option<T>,
+    ) -> Result<T> {
+        self.optional(key, expected, parse)?
+            .ok_or_else(|| Error::new(format!("{key} is missing: add a line \"{key}=\" with {expected}")))
+    }
+
+    /// Fails if a key has not been read.
+    pub(crate) fn finish(self) -> Result<()> {
+        let Some((number, _)) = self.unread.into_values().min() else { return Ok(()) };
+        Err(Error::new(format!("line {number} has an unknown key: this provider has {}", self.known.join(", "))))
+    }
+}
+
+pub(crate) fn unquote(value: &str) -> &str {
+    ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value)
+}

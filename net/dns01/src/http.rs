@@ -1,0 +1,92 @@
+//! HTTP requests to providers. Errors name no part of a URL, which may hold a credential.
+
+use std::error::Error as StdError;
+use std::time::Duration;
+
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Client, Method, RequestBuilder, StatusCode, Url};
+use serde_json::Value;
+
+use crate::{Error, Result};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// Supplies HTTP clients with the host's proxies and trusted certificates.
+pub trait HttpClients: Sync {
+    /// A client for `HOST[:PORT]`. It must follow no redirect, since requests carry credentials.
+    fn client(&self, authority: &str) -> std::result::Result<Client, String>;
+}
+
+pub(crate) struct Endpoint<'a> {
+    /// What errors call it.
+    title: &'static str,
+    base: &'a Url,
+    client: Client,
+}
+
+impl<'a> Endpoint<'a> {
+    pub(crate) fn new(clients: &dyn HttpClients, title: &'static str, base: &'a Url) -> Result<Self> {
+        let client = clients.client(base.authority()).map_err(|cause| connection_error(title, base, &cause))?;
+        Ok(Self { title, base, client })
+    }
+
+    /// `path` is appended to that of the base URL.
+    pub(crate) fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> RequestBuilder {
+        let mut url = self.base.clone();
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path);
+        }
+        if !query.is_empty() {
+            url.query_pairs_mut().extend_pairs(query);
+        }
+        self.client.request(method, url).timeout(REQUEST_TIMEOUT)
+    }
+
+    pub(crate) fn post(&self, path: &[&str], body: &Value) -> RequestBuilder {
+        self.request(Method::POST, path, &[]).header(CONTENT_TYPE, "application/json").body(body.to_string())
+    }
+
+    pub(crate) async fn send(&self, request: RequestBuilder) -> Result<(StatusCode, Vec<u8>)> {
+        let fail = |error: reqwest::Error| connection_error(self.title, self.base, &root_cause(&error.without_url()));
+        let mut response = request.send().await.map_err(fail)?;
+        let (title, status, mut body) = (self.title, response.status(), Vec::new());
+        if status.is_redirection() {
+            return Err(Error::new(format!(
+                "{title} answers {status}, and skep follows no redirect: correct the secret's url"
+            )));
+        }
+        while let Some(chunk) = response.chunk().await.map_err(fail)? {
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                let limit = RESPONSE_BYTES_MAX >> 20;
+                return Err(Error::new(format!("{title} sends over {limit} MiB: check the secret's url")));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok((status, body))
+    }
+}
+
+pub(crate) fn parse_url(text: &str) -> Option<Url> {
+    let url = Url::parse(text).ok().filter(|_| !text.contains(char::is_whitespace))?;
+    let is_plain = url.username().is_empty() && url.password().is_none() && url.fragment().is_none();
+    (matches!(url.scheme(), "http" | "https") && is_plain).then_some(url)
+}
+
+pub(crate) fn parse_token(text: &str) -> Option<String> {
+    text.bytes().all(|byte| byte.is_ascii_graphic()).then(|| text.to_owned())
+}
+
+/// The host without the brackets of an IPv6 address.
+pub(crate) fn bare_host(url: &Url) -> &str {
+    url.host_str().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+fn root_cause(error: &dyn StdError) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+fn connection_error(title: &str, url: &Url, cause: &str) -> Error {
+    let cause = cause.replace(bare_host(url), "HOST");
+    Error::new(format!("cannot reach {title}: {cause}; every manager must be able to connect to it"))
+}
