@@ -18,6 +18,9 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct Record<'a> {
     pub time: jiff::Timestamp,
     pub client: IpAddr,
+    /// The trusted peer that named the client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub front: Option<IpAddr>,
     pub scheme: &'a str,
     pub method: &'a str,
     pub host: &'a str,

@@ -41,6 +41,13 @@ pub(crate) struct Tables {
     pub challenges: HashMap<(String, String), String>,
 }
 
+impl Tables {
+    /// Whether the host has a certificate, or is going to get one.
+    pub(crate) fn may_serve_https(&self, host: &str) -> bool {
+        self.settings.is_acme_on.is_none_or(|is_acme_on| self.certificates.has_source_for(host, is_acme_on))
+    }
+}
+
 /// An entry in the form that [`Tables`] needs.
 enum Compiled {
     Settings(Settings),
@@ -154,7 +161,10 @@ impl Configuration {
     fn build_tables(&self) -> Tables {
         let mut tables = Tables::default();
         self.tombstones.iter().for_each(|tombstone| tables.router.insert(tombstone));
-        for (_, compiled) in self.entries.values() {
+        for (entry, compiled) in self.entries.values() {
+            if let Entry::Routes(service) = &**entry {
+                service.routes.iter().for_each(|route| tables.certificates.add_source(route));
+            }
             match compiled {
                 Compiled::Settings(settings) => tables.settings = settings.clone(),
                 Compiled::Routes(routes) => routes.iter().for_each(|route| tables.router.insert(route)),

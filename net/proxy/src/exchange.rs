@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::access_log::Record;
 use crate::connection::Connection;
+use crate::front::Origin;
 use crate::lock;
 use crate::refusal::Refusal;
 use crate::route::CompiledRoute;
@@ -18,6 +19,7 @@ const MAX_LOGGED_BYTES: usize = 1024;
 
 pub(crate) struct Exchange {
     pub connection: Arc<Connection>,
+    pub origin: Origin,
     pub route: Option<Arc<CompiledRoute>>,
     pub started: Instant,
     /// What the client sent, if the access log is on.
@@ -34,6 +36,7 @@ pub(crate) struct Progress {
     pub is_uploading: bool,
     /// Why the request's body was cut off.
     pub upload_error: Option<Refusal>,
+    pub permits: Vec<crate::middleware::InFlightPermit>,
     last_transfer: Instant,
     received: u64,
     sent: u64,
@@ -42,6 +45,7 @@ pub(crate) struct Progress {
 impl Exchange {
     pub(crate) fn begin(
         connection: Arc<Connection>,
+        origin: Origin,
         route: Option<Arc<CompiledRoute>>,
         logged: Option<(Method, Option<HeaderValue>, Uri)>,
     ) -> Arc<Self> {
@@ -56,11 +60,12 @@ impl Exchange {
             idle_timeout,
             is_uploading: false,
             upload_error: None,
+            permits: Vec::new(),
             last_transfer: started,
             received: 0,
             sent: 0,
         });
-        Arc::new(Self { connection, route, started, logged, progress })
+        Arc::new(Self { connection, origin, route, started, logged, progress })
     }
 
     pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -103,8 +108,9 @@ impl Drop for Exchange {
         state.access_log.append(&Record {
             #[expect(clippy::disallowed_methods, reason = "nothing is decided by this time")]
             time: jiff::Timestamp::now(),
-            client: self.connection.client,
-            scheme: self.connection.scheme.as_str(),
+            client: self.origin.client,
+            front: Some(self.connection.client).filter(|peer| *peer != self.origin.client),
+            scheme: self.origin.scheme.as_str(),
             method: truncate(method.as_str()),
             host: truncate(host.as_ref().and_then(|host| host.to_str().ok()).or(uri.host()).unwrap_or_default()),
             path: truncate(uri.path()),

@@ -3,10 +3,9 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use http::header::{CONNECTION, HOST, UPGRADE};
+use http::header::{CACHE_CONTROL, CONNECTION, HOST, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
-use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use skep_routes::normalize_path;
 
@@ -15,22 +14,31 @@ use crate::configuration::Tables;
 use crate::connection::Connection;
 use crate::exchange::Exchange;
 use crate::forward::forward;
-use crate::middleware::{self, Call};
+use crate::front::Origin;
+use crate::incoming::Incoming;
+use crate::middleware::{self, Call, ResponseEdit};
 use crate::path::is_plain;
 use crate::refusal::{Refusal, respond};
 use crate::request::{self, Host};
-use crate::route::{CompiledRoute, Lookup};
+use crate::route::{CompiledRoute, Lookup, TaskAsHost};
 use crate::router::Selected;
-use crate::{Scheme, stream_timeout, tunnel};
+use crate::scheme::select_after_tls;
+use crate::{Scheme, tunnel};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const MOVING_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is being changed.\n");
 const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is not configured correctly.\n");
+const NO_CERTIFICATE: Refusal = Refusal(
+    StatusCode::SERVICE_UNAVAILABLE,
+    "This route needs HTTPS, but no certificate is configured for this host.\n",
+);
 const TIMED_OUT: Refusal = Refusal(StatusCode::GATEWAY_TIMEOUT, "The request was idle for too long.\n");
 
 enum Selection {
     Route { host: Host, selected: Selected },
     Challenge(String),
+    ServerOptions,
+    Health,
 }
 
 pub(crate) async fn handle(
@@ -39,6 +47,7 @@ pub(crate) async fn handle(
 ) -> Result<Response<ResponseBody>, Infallible> {
     let (mut head, incoming) = request.into_parts();
     let (version, is_head) = (head.version, head.method == Method::HEAD);
+    let mut origin = Origin::of_peer(&connection);
     // The tables are not held while the request runs, which may take hours.
     let (logged, selection) = {
         let tables = connection.state.tables();
@@ -46,22 +55,27 @@ pub(crate) async fn handle(
             .settings
             .access_log
             .then(|| (head.method.clone(), head.headers.get(HOST).cloned(), head.uri.clone()));
-        (logged, select(&mut head, &connection, &tables))
+        (logged, select(&mut head, &mut origin, &connection, &tables))
     };
     let is_malformed = matches!(selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
     let route =
         if let Ok(Selection::Route { selected, .. }) = &selection { Some(selected.route.clone()) } else { None };
-    let exchange = Exchange::begin(connection, route, logged);
+    let logged = logged.filter(|_| !matches!(selection, Ok(Selection::Health)));
+    let exchange = Exchange::begin(connection, origin, route, logged);
     let mut response = match selection {
         Ok(Selection::Route { host, selected }) => {
-            let call = Call { head, body: RequestBody::new(incoming, version, &exchange), host, exchange: &exchange };
-            tokio::select! {
+            let call = Call { head, body: RequestBody::new(incoming, &exchange), host, exchange: &exchange };
+            let mut edits = Vec::new();
+            let response = tokio::select! {
                 biased;
-                response = serve_route(call, &selected) => response,
+                response = serve_route(call, &selected, &mut edits) => response,
                 () = exchange.idle() => TIMED_OUT.into(),
-            }
+            };
+            middleware::finish(edits, response, &exchange).await
         }
         Ok(Selection::Challenge(key_authorization)) => respond(StatusCode::OK, key_authorization),
+        Ok(Selection::Health) => health_response(),
+        Ok(Selection::ServerOptions) => respond(StatusCode::OK, ""),
         Err(refusal) => refusal.into(),
     };
     exchange.progress().status = response.status().as_u16();
@@ -76,15 +90,46 @@ pub(crate) async fn handle(
         if is_head {
             *response.body_mut() = ResponseBody::Empty;
         }
-        stream_timeout::watch(exchange);
+        // For the stream's idle timeout.
+        response.extensions_mut().insert(exchange);
     } else if (is_retired || is_malformed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response)
 }
 
-fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<Selection, Refusal> {
-    let host = request::validate(head, connection)?;
+fn health_response() -> Response<ResponseBody> {
+    let mut response = respond(StatusCode::OK, "OK");
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Sets `origin` as soon as it is known, so that refusals are logged with their client.
+fn select(
+    head: &mut Parts,
+    origin: &mut Origin,
+    connection: &Connection,
+    tables: &Tables,
+) -> Result<Selection, Refusal> {
+    let front = &tables.settings.front;
+    *origin = Origin::of_request(&head.headers, connection, front)?;
+    let host = request::validate(head, connection);
+    // Some load balancers name no host.
+    if front.health_path.as_deref() == Some(head.uri.path())
+        && matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS)
+        && host.as_ref().err().is_none_or(|refusal| *refusal == request::BAD_HOST)
+    {
+        return Ok(Selection::Health);
+    }
+    // `OPTIONS *` is about the server itself, so it needs neither a host nor a path.
+    if head.method == Method::OPTIONS
+        && head.uri.path() == "*"
+        && matches!(host, Err(request::BAD_HOST | Refusal::BAD_PATH))
+    {
+        return Ok(Selection::ServerOptions);
+    }
+    let host = host?;
+    origin.write_headers(&mut head.headers, &host, connection, front);
     let original = head.uri.path();
     let path = &*normalize_path(original);
     if let Some(token) = path.strip_prefix(CHALLENGE_PATH)
@@ -92,8 +137,12 @@ fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<
     {
         return Ok(Selection::Challenge(response.clone()));
     }
-    let lookup = Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client };
-    let selected = tables.router.select(lookup)?;
+    // As in Traefik, `ClientIP` is the peer.
+    let mut lookup = Lookup { host: &host.name, path, scheme: connection.scheme, client: connection.client, head };
+    let selected = match (connection.scheme, origin.scheme) {
+        (Scheme::Http, Scheme::Https) => select_after_tls(&tables.router, &mut lookup)?,
+        _ => tables.router.select(lookup)?,
+    };
     let route = &selected.route;
     let has_same_route = |path| tables.router.leads_to(Lookup { path, ..lookup }, route);
     // The client's spelling is kept where it is safe: S3 keys contain `//`, and signatures cover the exact path.
@@ -103,7 +152,11 @@ fn select(head: &mut Parts, connection: &Connection, tables: &Tables) -> Result<
     Ok(Selection::Route { host, selected })
 }
 
-async fn serve_route(mut call: Call<'_>, selected: &Selected) -> Response<ResponseBody> {
+async fn serve_route<'a>(
+    mut call: Call<'_>,
+    selected: &'a Selected,
+    edits: &mut Vec<ResponseEdit<'a>>,
+) -> Response<ResponseBody> {
     let Selected { route, needs_https, limited_by } = selected;
     let exchange = call.exchange;
     let steps = match &route.steps {
@@ -113,24 +166,24 @@ async fn serve_route(mut call: Call<'_>, selected: &Selected) -> Response<Respon
             return if route.is_tombstone() { MOVING_ROUTE } else { BROKEN_ROUTE }.into();
         }
     };
-    if *needs_https || !route.serves(exchange.connection.scheme) {
-        return match exchange.connection.scheme {
-            Scheme::Http => middleware::redirect_to_https(&call, None, true),
-            Scheme::Https => Refusal::NO_ROUTE.into(),
-        };
+    if exchange.connection.scheme == Scheme::Https && !route.serves(Scheme::Https) {
+        return Refusal::NO_ROUTE.into();
+    }
+    if *needs_https || (exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
+        // A front has certificates of its own.
+        if exchange.origin.is_trusted || exchange.connection.state.tables().may_serve_https(&call.host.name) {
+            return middleware::redirect_to_https(&call, None, true);
+        }
+        exchange.progress().error = Some("the host has no certificate, and none is being ordered".to_owned());
+        return NO_CERTIFICATE.into();
     }
     let upgrade = request::requested_upgrade(&call.head);
-    request::rewrite_headers(&mut call.head, &call.host, &exchange.connection);
-    let mut edits = Vec::new();
+    request::rewrite_headers(&mut call.head, &call.host);
     let limits = Vec::from_iter(limited_by.iter().flat_map(|other| other.limits()));
-    let mut response = match middleware::run(limits.into_iter().chain(steps), &mut call, &mut edits).await {
+    match middleware::run(limits.into_iter().chain(steps), &mut call, edits).await {
         Some(response) => response,
         None => send_to_task(call, upgrade, route).await.unwrap_or_else(Response::from),
-    };
-    for edit in edits.into_iter().rev() {
-        response = edit.apply(response);
     }
-    response
 }
 
 async fn send_to_task(
@@ -140,6 +193,9 @@ async fn send_to_task(
 ) -> Result<Response<ResponseBody>, Refusal> {
     let Call { mut head, body, exchange, .. } = call;
     let destination = route.destination.as_ref().ok_or(Refusal::NO_ROUTE)?;
+    if let (true, Some((_, port))) = (route.task_as_host, &route.target) {
+        head.extensions.insert(TaskAsHost(*port));
+    }
     let client = upgrade.and_then(|protocol| {
         head.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         head.headers.insert(UPGRADE, protocol);

@@ -12,7 +12,8 @@ use crate::headers::{self, has_token};
 use crate::limits::HEADER_BYTES;
 use crate::refusal::Refusal;
 
-const BAD_HOST: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request needs exactly one valid Host header.\n");
+pub(crate) const BAD_HOST: Refusal =
+    Refusal(StatusCode::BAD_REQUEST, "The request needs exactly one valid Host header.\n");
 
 /// The host that a request names.
 pub(crate) struct Host {
@@ -97,15 +98,13 @@ pub(crate) fn requested_upgrade(head: &Parts) -> Option<HeaderValue> {
         .then(|| protocol.clone())
 }
 
-/// Removes the headers that a client must not pass on, and adds the proxy's own.
-pub(crate) fn rewrite_headers(head: &mut Parts, host: &Host, connection: &Connection) {
+/// Removes the headers that a client must not pass on. The forwarding headers are in place already.
+pub(crate) fn rewrite_headers(head: &mut Parts, host: &Host) {
     let all = &mut head.headers;
     let accepts_trailers = has_token(all, TE, "trailers");
     headers::remove_hop_by_hop(all);
-    // hyper answers `Expect` itself, and CGI would turn `Proxy` into HTTP_PROXY.
-    headers::remove_where(all, |name| {
-        headers::is_forwarding_header(name) || matches!(name, "expect" | "proxy" | "trailer")
-    });
+    // `forward` adds `Expect` again if the client still waits. CGI would turn `Proxy` into HTTP_PROXY.
+    headers::remove_where(all, |name| matches!(name, "expect" | "proxy" | "trailer"));
     if accepts_trailers {
         all.insert(TE, HeaderValue::from_static("trailers"));
     }
@@ -116,11 +115,5 @@ pub(crate) fn rewrite_headers(head: &mut Parts, host: &Host, connection: &Connec
             all.insert(COOKIE, joined);
         }
     }
-    all.reserve(6);
     all.insert(HOST, host.header.clone());
-    all.insert(headers::X_FORWARDED_FOR, connection.client_header.clone());
-    all.insert(headers::X_FORWARDED_HOST, host.header.clone());
-    all.insert(headers::X_FORWARDED_PORT, connection.port_header.clone());
-    all.insert(headers::X_FORWARDED_PROTO, HeaderValue::from_static(connection.scheme.as_str()));
-    all.insert(headers::X_REAL_IP, connection.client_header.clone());
 }

@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use rustls::client::verify_server_name;
 use rustls::crypto::ring;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use skep_routes::config::Certificate;
+use skep_routes::config::{Certificate, FALLBACK_HOST};
+use skep_routes::{Route, Tls};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::middleware::CompileError;
@@ -24,6 +26,8 @@ pub(crate) struct Certificates {
     names: HashMap<String, Arc<CertifiedKey>>,
     addresses: BTreeMap<IpAddr, Arc<CertifiedKey>>,
     pub challenges: HashMap<String, Arc<CertifiedKey>>,
+    /// Where the routes' hosts get their certificates, which may not exist yet.
+    sources: HashMap<String, Tls>,
 }
 
 impl Certificates {
@@ -34,19 +38,47 @@ impl Certificates {
         };
     }
 
-    fn find(&self, hello: &ClientHello<'_>, local: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
-        if hello.alpn().is_some_and(|protocols| protocols.eq([ACME_PROTOCOL])) {
-            return self.challenges.get(hello.server_name()?);
-        }
-        let any = || self.names.get("*");
-        match hello.server_name().map(|name| name.trim_end_matches('.')) {
-            Some(name) => {
-                self.names.get(name).or_else(|| self.names.get(&format!("*.{}", name.split_once('.')?.1))).or_else(any)
-            }
-            // Clients send no SNI for an address. Behind NAT, the local address is not the one that they used.
-            None => local.and_then(|local| self.addresses.get(&local)).or_else(any).or(self.addresses.values().next()),
+    pub(crate) fn add_source(&mut self, route: &Route) {
+        if route.tls != Tls::Off {
+            self.sources.insert(route.matcher.host.to_string(), route.tls.clone());
         }
     }
+
+    /// Whether the host has a certificate, or a source that can provide one.
+    pub(crate) fn has_source_for(&self, host: &str, is_acme_on: bool) -> bool {
+        let is_covered_by_fallback = || {
+            let leaf = ParsedCertificate::try_from(self.names.get(FALLBACK_HOST)?.cert.first()?).ok()?;
+            verify_server_name(&leaf, &host.try_into().ok()?).ok()
+        };
+        find_by_name(&self.sources, host).is_some_and(|source| is_acme_on || *source != Tls::Acme)
+            || find_by_name(&self.names, host).is_some()
+            || is_covered_by_fallback().is_some()
+    }
+
+    fn find(&self, hello: &ClientHello<'_>, local: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
+        let any = || self.names.get("*");
+        let own = match hello.server_name().map(|name| name.trim_end_matches('.')) {
+            Some(name) => find_by_name(&self.names, name),
+            // Clients send no SNI for an address. Behind NAT, the local address is not the one that they used.
+            None => local.and_then(|local| self.addresses.get(&local)).or_else(any).or(self.addresses.values().next()),
+        };
+        own.or_else(|| self.names.get(FALLBACK_HOST))
+    }
+}
+
+/// The value of a name, else that of its wildcard, else that of `*`.
+fn find_by_name<'a, T>(values: &'a HashMap<String, T>, name: &str) -> Option<&'a T> {
+    values.get(name).or_else(|| values.get(&format!("*.{}", name.split_once('.')?.1))).or_else(|| values.get("*"))
+}
+
+/// The last resort, for fronts that do not verify certificates. It reveals no route's name.
+fn generate_self_signed() -> Result<Arc<CertifiedKey>, CompileError> {
+    let key = rcgen::KeyPair::generate()?;
+    let mut params = rcgen::CertificateParams::new(["fallback.invalid".to_owned()])?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, "skep fallback certificate");
+    let chain = vec![params.self_signed(&key)?.der().clone()];
+    let signer = ring::sign::any_supported_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
+    Ok(Arc::new(CertifiedKey::new(chain, signer)))
 }
 
 /// Parses a certificate. The leader has checked that the key matches.
@@ -59,8 +91,10 @@ pub(crate) fn load(certificate: &Certificate) -> Result<Arc<CertifiedKey>, Compi
     Ok(Arc::new(CertifiedKey::new(chain, ring::sign::any_supported_type(&key)?)))
 }
 
+#[derive(Clone)]
 struct Resolver {
     state: Arc<State>,
+    self_signed: Arc<CertifiedKey>,
     local: Option<IpAddr>,
 }
 
@@ -72,32 +106,39 @@ impl std::fmt::Debug for Resolver {
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.state.tables().certificates.find(&hello, self.local).cloned()
+        let certificates = &self.state.tables().certificates;
+        if hello.alpn().is_some_and(|protocols| protocols.eq([ACME_PROTOCOL])) {
+            return certificates.challenges.get(hello.server_name()?).cloned();
+        }
+        Some(certificates.find(&hello, self.local).unwrap_or(&self.self_signed).clone())
     }
 }
 
 /// The TLS settings of the listeners.
 pub(crate) struct TlsServer {
-    state: Arc<State>,
+    resolver: Resolver,
     config: Arc<ServerConfig>,
 }
 
 impl TlsServer {
     pub(crate) fn new(state: Arc<State>) -> Result<Self, rustls::Error> {
+        let self_signed = generate_self_signed()
+            .map_err(|error| rustls::Error::General(format!("cannot create the fallback certificate: {error}")))?;
+        let resolver = Resolver { state, self_signed, local: None };
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Resolver { state: state.clone(), local: None }));
+            .with_cert_resolver(Arc::new(resolver.clone()));
         config.alpn_protocols = [b"h2", &b"http/1.1"[..], b"http/1.0", ACME_PROTOCOL].map(Vec::from).into();
         config.ticketer = ring::Ticketer::new()?;
-        Ok(Self { state, config: Arc::new(config) })
+        Ok(Self { resolver, config: Arc::new(config) })
     }
 
     /// The acceptor for one connection. Its local address is needed only if a route's host is an address.
     pub(crate) fn acceptor(&self, local: impl FnOnce() -> Option<IpAddr>) -> TlsAcceptor {
         let mut config = self.config.clone();
-        if !self.state.tables().certificates.addresses.is_empty() {
-            Arc::make_mut(&mut config).cert_resolver = Arc::new(Resolver { state: self.state.clone(), local: local() });
+        if !self.resolver.state.tables().certificates.addresses.is_empty() {
+            Arc::make_mut(&mut config).cert_resolver = Arc::new(Resolver { local: local(), ..self.resolver.clone() });
         }
         config.into()
     }

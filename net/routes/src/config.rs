@@ -5,7 +5,10 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{Redacted, Route};
+use crate::{FrontSettings, Redacted, Route};
+
+/// The [`Certificate::host`] of the certificate for handshakes that find no other. No route has this host.
+pub const FALLBACK_HOST: &str = "(fallback)";
 
 /// One part of the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,10 +53,17 @@ pub struct Settings {
     pub proxy_protocol_from: Vec<IpNet>,
     /// Requests are logged.
     pub access_log: bool,
+    /// For CDNs and load balancers.
+    #[serde(skip_serializing_if = "FrontSettings::is_default")]
+    pub front: FrontSettings,
+    /// Whether the leader orders the certificates of `tls=acme`. Leaders of 0.2.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_acme_on: Option<bool>,
 }
 
 /// The routes that a service declares.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "crate::wire::WireRoutes", into = "crate::wire::WireRoutes")]
 pub struct ServiceRoutes {
     /// The service.
     pub service_id: String,
