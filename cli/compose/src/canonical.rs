@@ -148,6 +148,10 @@ fn normalize_route(node: Node) -> Result<Node> {
     if node.as_map().is_none() {
         return Ok(node);
     }
+    let statuses: Normalizer = |node| match node.value {
+        Value::Null | Value::List(_) => to_list(node),
+        _ => Ok(Node::new(&node.place.clone(), Value::List(vec![node]))),
+    };
     // An empty `allow` would admit every client.
     let allow: Normalizer = |node| match to_list(node)? {
         list if list.as_list().is_some_and(|items| items.iter().all(|item| item.mark == MergeMark::Reset)) => {
@@ -157,7 +161,13 @@ fn normalize_route(node: Node) -> Result<Node> {
     };
     normalize_fields(
         node,
-        &[("allow", allow), ("forward-auth-header", to_list), ("header", to_list), ("request-header", to_list)],
+        &[
+            ("allow", allow),
+            ("error-status", statuses),
+            ("forward-auth-header", to_list),
+            ("header", to_list),
+            ("request-header", to_list),
+        ],
     )
 }
 

@@ -1,4 +1,4 @@
-//! The proxy's limits. `docs/routes.md` states them.
+//! The proxy's limits. `docs/reference/http.md` states them.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ pub(crate) const STREAMS: u32 = 128;
 /// Bytes buffered for each direction of a connection or stream.
 pub(crate) const BUFFER_BYTES: u32 = 256 << 10;
 
-/// Limits on connections and time.
+/// Limits on connections, time and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Open client connections. Further ones wait in the listen queue.
@@ -28,6 +28,12 @@ pub struct Limits {
     pub task_wait: Duration,
     /// For how long after a protected route was removed its requests are kept from a less specific, unprotected one.
     pub removed_route_hold: Duration,
+    /// Bytes of one buffered body.
+    pub buffered_body: usize,
+    /// Bytes of all buffered bodies.
+    pub buffered_total: usize,
+    /// The time in which a client has to send each 64 KiB of a buffered body.
+    pub buffer_progress: Duration,
 }
 
 impl Default for Limits {
@@ -50,6 +56,9 @@ impl Limits {
             tunnel_idle: Duration::from_secs(3600),
             task_wait: Duration::from_secs(10),
             removed_route_hold: Duration::from_secs(30),
+            buffered_body: skep_routes::BUFFERED_BODY_BYTES,
+            buffered_total: 256 << 20,
+            buffer_progress: Duration::from_secs(30),
         }
     }
 }

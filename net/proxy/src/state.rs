@@ -8,6 +8,7 @@ use tokio_util::task::TaskTracker;
 use crate::access_log::AccessLog;
 use crate::configuration::Tables;
 use crate::metrics::RouteMetrics;
+use crate::middleware::BufferMemory;
 use crate::pool::Dialer;
 use crate::{Limits, lock};
 
@@ -15,6 +16,7 @@ pub(crate) struct State {
     pub limits: Limits,
     pub tables: Mutex<Arc<Tables>>,
     pub dialer: Dialer,
+    pub buffers: BufferMemory,
     pub access_log: AccessLog,
     /// The requests that matched no route.
     pub unrouted: Mutex<RouteMetrics>,

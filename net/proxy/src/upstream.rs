@@ -2,29 +2,49 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
-use http::Uri;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, Uri};
 use skep_routes::config::{Backends, ExternalServer, Task};
-use skep_routes::{Protocol, Target};
+use skep_routes::{Protocol, Target, TaskTls};
 use tokio::time::Instant;
 
 use crate::middleware::CompileError;
 use crate::outage::Outage;
 use crate::pool::{Backend, Transport};
+use crate::task_tls::TaskConnector;
 use crate::{lock, tls};
 
 /// Where a request goes.
 pub(crate) struct Destination {
     pub upstream: Arc<Upstream>,
-    pub protocol: Protocol,
+    protocol: Protocol,
+}
+
+impl Destination {
+    /// Whether it is a task that speaks TLS.
+    pub(crate) fn is_tls(&self) -> bool {
+        matches!(self.upstream.mirrored, Some((_, Transport::IngressTls(_))))
+    }
+
+    /// Over TLS, only gRPC calls use HTTP/2.
+    pub(crate) fn protocol_for(&self, request: &HeaderMap) -> Protocol {
+        if self.is_tls() && is_grpc(request) { Protocol::H2c } else { self.protocol }
+    }
+}
+
+/// False for gRPC-Web, which works over HTTP/1.1.
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let rest = headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
 /// All upstreams. Routes and tasks arrive in any order, and meet here.
 #[derive(Default)]
-pub(crate) struct Upstreams(HashMap<Key, Arc<Upstream>>);
+pub(crate) struct Upstreams(HashMap<(Key, Option<TaskTls>), Arc<Upstream>>);
 
-#[derive(PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 enum Key {
     Service(String, u16),
     External(String),
@@ -32,18 +52,36 @@ enum Key {
 
 impl Upstreams {
     fn get(&mut self, key: Key) -> Arc<Upstream> {
-        self.0.entry(key).or_default().clone()
+        self.0.entry((key, None)).or_default().clone()
     }
 
-    pub(crate) fn service(&mut self, target: &Target) -> Destination {
-        Destination {
-            upstream: self.get(Key::Service(target.service_id.clone(), target.port)),
-            protocol: target.protocol,
+    /// Each choice of TLS options has its own connections, so that no route uses one that was verified less strictly.
+    fn get_with(&mut self, key: Key, tls: Option<&TaskTls>) -> Result<Arc<Upstream>, CompileError> {
+        let plain = self.get(key.clone());
+        let Some(tls) = tls else { return Ok(plain) };
+        let key = (key, Some(tls.clone()));
+        if let Some(known) = self.0.get(&key) {
+            return Ok(known.clone());
         }
+        let connector = TaskConnector::new(tls)?;
+        let transport = match key.0 {
+            Key::Service(..) => Transport::IngressTls(connector),
+            Key::External(_) => Transport::HostTls(connector.http1, connector.name),
+        };
+        let mirror = Arc::new(Upstream { mirrored: Some((plain.clone(), transport)), ..Upstream::default() });
+        lock(&plain.mirrors).push(Arc::downgrade(&mirror));
+        plain.update_mirrors();
+        self.0.insert(key, mirror.clone());
+        Ok(mirror)
     }
 
-    pub(crate) fn external(&mut self, url: &str) -> Destination {
-        Destination { upstream: self.get(Key::External(url.to_owned())), protocol: Protocol::Http }
+    pub(crate) fn service(&mut self, target: &Target) -> Result<Destination, CompileError> {
+        let upstream = self.get_with(Key::Service(target.service_id.clone(), target.port), target.tls.as_ref())?;
+        Ok(Destination { upstream, protocol: target.protocol })
+    }
+
+    pub(crate) fn external(&mut self, url: &str, tls: Option<&TaskTls>) -> Result<Destination, CompileError> {
+        Ok(Destination { upstream: self.get_with(Key::External(url.to_owned()), tls)?, protocol: Protocol::Http })
     }
 
     pub(crate) fn update_service(&mut self, backends: &Backends) -> Arc<Upstream> {
@@ -59,10 +97,11 @@ impl Upstreams {
             Some("http") => Transport::Host,
             _ => Transport::HostTls(tls::connector(&server.roots_pem)?, host.to_owned().try_into()?),
         };
-        let upstream = self.external(&server.url).upstream;
+        let upstream = self.get(Key::External(server.url.clone()));
         let backends = server.addresses.iter().map(|address| Backend::new(host, *address, transport.clone()));
         let old = std::mem::replace(&mut lock(&upstream.balancer).backends, backends.collect());
         old.iter().for_each(|backend| backend.close());
+        upstream.update_mirrors();
         Ok(upstream)
     }
 
@@ -73,8 +112,12 @@ impl Upstreams {
 
     /// The outage of `target`, or without one, of the external server at `url`.
     pub(crate) fn outage(&self, target: Option<&Target>, url: &str) -> Option<Outage> {
-        let service = target.map(|target| Key::Service(target.service_id.clone(), target.port));
-        lock(&self.0.get(&service.unwrap_or_else(|| Key::External(url.to_owned())))?.outage).clone()
+        let outage = |upstream: &Arc<Upstream>| lock(&upstream.outage).clone();
+        if let Some(target) = target {
+            return outage(self.0.get(&(Key::Service(target.service_id.clone(), target.port), target.tls.clone()))?);
+        }
+        let server = self.0.get(&(Key::External(url.to_owned()), None))?;
+        outage(server).or_else(|| lock(&server.mirrors).iter().find_map(|mirror| outage(&mirror.upgrade()?)))
     }
 
     /// Closes idle connections, and forgets the upstreams that nothing refers to.
@@ -91,6 +134,10 @@ pub(crate) struct Upstream {
     balancer: Mutex<Balancer>,
     requests: AtomicUsize,
     pub outage: Mutex<Option<Outage>>,
+    /// The upstreams that reach the same servers with TLS options of their own.
+    mirrors: Mutex<Vec<Weak<Upstream>>>,
+    /// For a mirror, the upstream whose servers and request limit it shares, and how it reaches them.
+    mirrored: Option<(Arc<Upstream>, Transport)>,
 }
 
 #[derive(Default)]
@@ -112,12 +159,28 @@ impl Drop for RequestSlot {
 impl Upstream {
     /// Replaces the tasks. A removed task gets no further request, and its connections close as their requests end.
     pub(crate) fn set_tasks(&self, tasks: &[Task]) {
+        self.replace_backends(tasks);
+        self.update_mirrors();
+    }
+
+    fn update_mirrors(&self) {
+        let task = |backend: &Arc<Backend>| Task { id: backend.id.to_string(), address: backend.address };
+        let mut mirrors = lock(&self.mirrors);
+        mirrors.retain(|mirror| mirror.strong_count() > 0);
+        for mirror in mirrors.iter().filter_map(Weak::upgrade) {
+            mirror.replace_backends(&Vec::from_iter(self.backends().iter().map(task)));
+            lock(&mirror.balancer).changed_at = self.changed_at();
+        }
+    }
+
+    fn replace_backends(&self, tasks: &[Task]) {
+        let transport = || self.mirrored.as_ref().map_or(Transport::Ingress, |(_, transport)| transport.clone());
         let mut balancer = lock(&self.balancer);
         let old = std::mem::take(&mut balancer.backends);
         let mut removed: HashMap<_, _> = old.iter().map(|backend| ((&*backend.id, backend.address), backend)).collect();
         for task in tasks {
             let known = removed.remove(&(task.id.as_str(), task.address)).cloned();
-            balancer.backends.push(known.unwrap_or_else(|| Backend::new(&task.id, task.address, Transport::Ingress)));
+            balancer.backends.push(known.unwrap_or_else(|| Backend::new(&task.id, task.address, transport())));
         }
         removed.values().for_each(|backend| backend.close());
         if !(old.is_empty() && tasks.is_empty()) {
@@ -141,8 +204,9 @@ impl Upstream {
 
     /// `None` if `limit` requests are in progress.
     pub(crate) fn reserve(self: &Arc<Self>, limit: usize) -> Option<RequestSlot> {
-        let others = self.requests.fetch_add(1, Relaxed);
-        let slot = RequestSlot(self.clone());
+        let counted = self.mirrored.as_ref().map_or(self, |(upstream, _)| upstream);
+        let others = counted.requests.fetch_add(1, Relaxed);
+        let slot = RequestSlot(counted.clone());
         (others < limit).then_some(slot)
     }
 

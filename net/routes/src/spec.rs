@@ -6,17 +6,21 @@ use std::str::FromStr;
 use skep_common::suggest::closest_match;
 
 use crate::error::{Error, Result, bail, error};
+use crate::options::status_range;
 use crate::{
-    BasicAuth, ForwardAuth, Headers, HostMatch, Matcher, Middleware, PathMatch, RateLimit, Redirect, Route, Schemes,
-    StickyCookie, Target, Tls, values,
+    BasicAuth, ErrorPages, ForwardAuth, Headers, HostMatch, Matcher, Middleware, PageServer, PathMatch, Protocol,
+    RateLimit, Redirect, Route, Schemes, StickyCookie, Target, TaskTls, Tls, values,
 };
 
 /// All options, in canonical order.
-const OPTIONS: [&str; 21] = [
+const OPTIONS: [&str; 27] = [
     "host",
     "path",
     "target",
     "protocol",
+    "target-ca",
+    "target-name",
+    "target-verify",
     "tls",
     "https-redirect",
     "sticky",
@@ -34,11 +38,18 @@ const OPTIONS: [&str; 21] = [
     "request-header",
     "header",
     "compress",
+    "error-page",
+    "error-status",
+    "buffer",
 ];
-const FLAGS: [&str; 5] = ["https-redirect", "sticky", "permanent", "strip-prefix", "compress"];
-const REPEATABLE: [&str; 4] = ["allow", "forward-auth-header", "request-header", "header"];
+const FLAGS: [&str; 7] =
+    ["https-redirect", "sticky", "permanent", "strip-prefix", "compress", "buffer", "target-verify"];
+const REPEATABLE: [&str; 5] = ["allow", "forward-auth-header", "request-header", "header", "error-status"];
 /// Options that have no effect without another.
-const REQUIREMENTS: [(&str, &str); 8] = [
+const REQUIREMENTS: [(&str, &str); 11] = [
+    ("error-status", "error-page"),
+    ("error-page", "target"),
+    ("buffer", "target"),
     ("rate-burst", "rate-limit"),
     ("forward-auth-header", "forward-auth"),
     ("permanent", "redirect"),
@@ -82,6 +93,7 @@ impl RouteSpec {
     pub fn secrets(&self) -> Vec<String> {
         let names = self.options.iter().filter_map(|(name, value)| split_secret(name, value));
         let mut names: Vec<String> = names.map(|(_, secret)| secret.to_owned()).collect();
+        names.sort();
         names.dedup();
         names
     }
@@ -156,13 +168,54 @@ impl RouteSpec {
         }
         let host = self.matcher()?.host;
         let is_name = matches!(&host, HostMatch::Exact(name) if !values::is_address(name));
-        let needs_acme = self.get("tls").map_or_else(|| values::default_tls(&host) == Tls::Off, |tls| tls == "acme");
-        if needs_acme && !is_name {
+        let has_no_default = values::default_tls(&host) == Tls::Off;
+        let is_public_wildcard = has_no_default && matches!(host, HostMatch::Wildcard(_));
+        match self.get("tls") {
+            None if is_public_wildcard => bail!(
+                "a wildcard has no default certificate: give {host} tls=acme (which needs --acme-dns), tls=secret:NAME, \
+                 tls=internal or tls=off"
+            ),
+            tls if tls.map_or(has_no_default, |tls| tls == "acme") && !is_name && !is_public_wildcard => {
+                bail!("skep orders no ACME certificate for {host}: give it tls=secret:NAME, tls=internal or tls=off")
+            }
+            _ => self.task_tls().map(drop),
+        }
+    }
+
+    fn task_tls(&self) -> Result<Option<TaskTls>> {
+        if self.get("protocol") != Some("https") {
+            return match ["target-ca", "target-name", "target-verify"].into_iter().find(|name| self.has(name)) {
+                Some(name) => bail!("the route option {name} needs protocol=https: add that, or remove {name}"),
+                None => Ok(None),
+            };
+        }
+        let (ca_secret, skip_verify) = (self.get("target-ca").map(str::to_owned), self.has("target-verify"));
+        if ca_secret.is_some() == skip_verify {
             bail!(
-                "skep orders no ACME certificate for a wildcard or an IP address: give {host} tls=secret:NAME, tls=internal or tls=off"
+                "protocol=https needs either target-ca=SECRET, with the CA of the task's certificate, or target-verify=false"
             );
         }
-        Ok(())
+        let server_name = match (self.get("target-name"), self.matcher()?.host) {
+            (Some(name), _) => name.to_owned(),
+            (None, HostMatch::Exact(name)) => name,
+            _ if skip_verify => String::new(),
+            _ => bail!("a wildcard route with target-ca needs target-name=NAME, a name in the task's certificate"),
+        };
+        Ok(Some(TaskTls { server_name, ca_secret, roots_pem: String::new(), skip_verify }))
+    }
+
+    fn error_pages(&self) -> Result<Option<ErrorPages>> {
+        let Some((server, path)) = self.parsed("error-page", error_page)? else { return Ok(None) };
+        let default = (!self.has("error-status")).then_some("502-504");
+        Ok(Some(ErrorPages {
+            statuses: self.all("error-status").chain(default).map(status_range).collect::<Result<_>>()?,
+            rewrites: Vec::new(),
+            server,
+            target: None,
+            path,
+            // Another service has no need for the client's credentials.
+            request_headers: Some(vec!["accept".to_owned(), "accept-language".to_owned()]),
+        }))
     }
 
     /// Reads only the host and the path, so that a route with an invalid option can still be named.
@@ -188,14 +241,16 @@ impl RouteSpec {
 
     /// The route, without the default certificate source and the forward-auth target, which depend on other services.
     pub(crate) fn to_route(&self, service_id: &str, service_name: &str) -> Result<Route> {
-        let protocol = self.parsed("protocol", values::protocol)?.unwrap_or_default();
+        let protocol = self.parsed("protocol", protocol)?.unwrap_or_default();
+        let tls = self.task_tls()?;
         Ok(Route {
             matcher: self.matcher()?,
-            tls: self.parsed("tls", tls)?.unwrap_or_default(),
+            tls: self.parsed("tls", tls_source)?.unwrap_or_default(),
             target: self.parsed("target", values::port)?.map(|port| Target {
                 service_id: service_id.to_owned(),
                 port,
                 protocol,
+                tls,
             }),
             middlewares: self.middlewares()?,
             sticky: self.get("sticky").map(|name| StickyCookie {
@@ -203,6 +258,7 @@ impl RouteSpec {
                 attributes: "Path=/; HttpOnly; SameSite=Lax".to_owned(),
             }),
             idle_timeout_seconds: self.parsed("idle-timeout", seconds)?,
+            task_as_host: false,
             error: None,
         })
     }
@@ -236,6 +292,9 @@ impl RouteSpec {
             self.get("strip-prefix").and(self.get("path")).map(|path| Middleware::StripPrefix(vec![path.to_owned()])),
             (headers != Headers::default()).then_some(Middleware::Headers(headers)),
             self.has("compress").then_some(Middleware::Compress),
+            self.error_pages()?.map(Middleware::ErrorPages),
+            // After authentication, so that only admitted clients use memory.
+            self.has("buffer").then_some(Middleware::Buffer { max_response_bytes: None }),
             // In the place of the target, so that its response gets the headers.
             self.parsed("redirect", redirect)?.map(|to| Middleware::Redirect { to, permanent: self.has("permanent") }),
         ];
@@ -292,7 +351,7 @@ fn unknown_option(name: &str) -> Error {
 /// The text before a secret's name in an option's value, and that name.
 fn split_secret<'a>(option: &str, value: &'a str) -> Option<(&'static str, &'a str)> {
     match option {
-        "basic-auth" => Some(("", value)),
+        "basic-auth" | "target-ca" => Some(("", value)),
         "tls" => Some(("secret:", value.strip_prefix("secret:")?)),
         _ => None,
     }
@@ -376,8 +435,8 @@ fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
         }
         "path" => values::path(text)?.trim_end_matches('/').to_owned(),
         "target" => values::port(text)?.to_string(),
-        "protocol" => values::protocol(text).and(Ok(lower))?,
-        "tls" => tls(text)?.to_string(),
+        "protocol" => protocol(text).and(Ok(lower))?,
+        "tls" => tls_source(text)?.to_string(),
         "sticky" if ["yes", "no", "on", "off"].contains(&lower.as_str()) => {
             bail!("write true, false or a cookie's name")
         }
@@ -387,7 +446,10 @@ fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
         "rate-limit" => rate(text).map(|_| text.to_owned())?,
         "rate-burst" => count(text)?.to_string(),
         "max-body" => size(text).map(|_| text.to_owned())?,
-        "basic-auth" => secret_name(text)?,
+        "basic-auth" | "target-ca" => secret_name(text)?,
+        "target-name" => values::host_name(text)?,
+        "error-page" => error_page(text).map(|_| text.to_owned())?,
+        "error-status" => status_range(text).map(|_| text.to_owned())?,
         "forward-auth" => values::url(text)?.text,
         "forward-auth-header" => values::header_name(text)?,
         "redirect" => redirect(text).map(|_| text.to_owned())?,
@@ -396,14 +458,37 @@ fn normalize_value(name: &str, text: &str) -> Result<Option<String>> {
     };
     let default = match name {
         "protocol" => "http",
-        "https-redirect" => "true",
+        "https-redirect" | "target-verify" => "true",
         flag if FLAGS.contains(&flag) => "false",
         _ => "",
     };
     Ok((value != default).then_some(value))
 }
 
-fn tls(text: &str) -> Result<Tls> {
+fn protocol(text: &str) -> Result<Protocol> {
+    match text.to_ascii_lowercase().as_str() {
+        "http" | "https" => Ok(Protocol::Http),
+        "h2c" => Ok(Protocol::H2c),
+        _ => bail!("the proxy does not speak {text:?} to tasks: use http, https, or h2c for gRPC"),
+    }
+}
+
+/// The service and the path of `http://SERVICE[:PORT][/PATH]`.
+fn error_page(text: &str) -> Result<(PageServer, String)> {
+    let invalid = || error!("write http://SERVICE[:PORT]/PATH, with the name of a service in the swarm");
+    let rest = text.strip_prefix("http://").ok_or_else(invalid)?;
+    let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let url = values::url(&format!("http://{server}"))?;
+    if !url.is_origin || url.host.contains(['.', ':']) {
+        return Err(invalid());
+    }
+    if values::url_text(path)?.replace("{status}", "").contains(['{', '}']) {
+        bail!("the only placeholder is {{status}}");
+    }
+    Ok((PageServer::Url(url.text), format!("/{path}")))
+}
+
+pub(crate) fn tls_source(text: &str) -> Result<Tls> {
     match (text, text.strip_prefix("secret:")) {
         (_, Some(name)) => secret_name(name).map(Tls::Secret),
         ("acme", _) => Ok(Tls::Acme),
@@ -419,7 +504,7 @@ fn secret_name(text: &str) -> Result<String> {
     Ok(text.to_owned())
 }
 
-fn seconds(text: &str) -> Result<u32> {
+pub(crate) fn seconds(text: &str) -> Result<u32> {
     let milliseconds = values::milliseconds(text)?;
     let seconds =
         u32::try_from(milliseconds / 1000).ok().filter(|seconds| *seconds > 0 && milliseconds.is_multiple_of(1000));

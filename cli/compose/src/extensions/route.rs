@@ -15,7 +15,7 @@ use crate::node::Node;
 pub enum Route {
     /// In the syntax of `--route`.
     Short(String),
-    /// A mapping.
+    /// A mapping. One with an option that [`RouteOptions`] lacks is read as `Short`.
     Long(Box<RouteOptions>),
 }
 
@@ -29,7 +29,7 @@ pub struct RouteOptions {
     pub path: Option<String>,
     /// The container's port.
     pub target: Option<u16>,
-    /// The protocol to the task: `http` or `h2c`.
+    /// The protocol to the task: `http`, `https` or `h2c`.
     pub protocol: Option<String>,
     /// The certificate: `acme`, `internal`, `secret:NAME` or `off`.
     pub tls: Option<String>,
@@ -70,18 +70,75 @@ pub struct RouteOptions {
 impl RouteOptions {
     /// The names and values of the options that are set, with one pair for each item of a list.
     pub fn pairs(&self) -> Vec<(String, String)> {
-        let Value::Object(fields) = json!(self) else { return Vec::new() };
-        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let mut pairs = Vec::new();
-        for (name, value) in fields {
-            match value {
-                Value::Null => {}
-                Value::Array(items) => pairs.extend(items.iter().map(|item| (name.clone(), text(item)))),
-                value => pairs.push((name, text(&value))),
-            }
-        }
-        pairs
+        pairs(json!(self))
     }
+}
+
+/// Every option of a mapping. A new field in [`RouteOptions`] would break its users' literals, and `flatten` would lose the lines of
+/// errors.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
+struct Mapping {
+    host: Option<String>,
+    path: Option<String>,
+    target: Option<u16>,
+    protocol: Option<String>,
+    tls: Option<String>,
+    https_redirect: Option<bool>,
+    sticky: Option<String>,
+    idle_timeout: Option<String>,
+    allow: Vec<String>,
+    rate_limit: Option<String>,
+    rate_burst: Option<u32>,
+    max_body: Option<String>,
+    basic_auth: Option<String>,
+    forward_auth: Option<String>,
+    forward_auth_header: Vec<String>,
+    redirect: Option<String>,
+    permanent: Option<bool>,
+    strip_prefix: Option<bool>,
+    request_header: Vec<String>,
+    header: Vec<String>,
+    compress: Option<bool>,
+    target_ca: Option<String>,
+    target_name: Option<String>,
+    target_verify: Option<bool>,
+    error_page: Option<String>,
+    error_status: Vec<String>,
+    buffer: Option<bool>,
+}
+
+impl Mapping {
+    fn to_route(&self) -> Route {
+        let mut options = json!(self);
+        if let Value::Object(fields) = &mut options {
+            fields.retain(|_, value| !value.is_null() && !value.as_array().is_some_and(Vec::is_empty));
+        }
+        match Box::deserialize(&options) {
+            Ok(options) => Route::Long(options),
+            Err(_) => Route::Short(Vec::from_iter(pairs(options).iter().map(|it| field(&it.0, &it.1))).join(",")),
+        }
+    }
+}
+
+fn pairs(options: Value) -> Vec<(String, String)> {
+    let Value::Object(fields) = options else { return Vec::new() };
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let mut pairs = Vec::new();
+    for (name, value) in fields {
+        match value {
+            Value::Null => {}
+            Value::Array(items) => pairs.extend(items.iter().map(|item| (name.clone(), text(item)))),
+            value => pairs.push((name, text(&value))),
+        }
+    }
+    pairs
+}
+
+/// An option in the syntax of `--route`.
+fn field(name: &str, value: &str) -> String {
+    let field = format!("{name}={value}");
+    if value.contains([',', '"']) { format!("\"{}\"", field.replace('"', "\"\"")) } else { field }
 }
 
 // Not derived: an untagged enum loses the lines of errors, and the coercion of scalars.
@@ -105,13 +162,13 @@ impl<'de> Visitor<'de> for RouteVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<Route, A::Error> {
-        Box::deserialize(MapAccessDeserializer::new(entries)).map(Route::Long)
+        Mapping::deserialize(MapAccessDeserializer::new(entries)).map(|mapping| mapping.to_route())
     }
 }
 
 /// The `HOST[/PATH]` by which a later file replaces a route. An invalid name has none, so the route stays and the engine refuses it.
 pub(crate) fn merge_key(route: &Node) -> Option<String> {
-    let quoted = |name: &&str| format!("\"{name}={}\"", route.text_at_key(name).replace('"', "\"\""));
+    let quoted = |name: &&str| field(name, route.text_at_key(name));
     let options = ["host", "path"].iter().filter(|name| !route.text_at_key(name).is_empty()).map(quoted);
     skep_routes::route_name(route.as_text().unwrap_or(&options.collect::<Vec<_>>().join(","))).ok()
 }

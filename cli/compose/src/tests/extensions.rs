@@ -81,6 +81,17 @@ fn an_override_replaces_routes_by_host_and_path() {
     assert_eq!(over("!reset []"), Value::Null);
 }
 
+#[test]
+fn a_mapping_with_newer_route_options_becomes_the_same_route_as_text() {
+    let route =
+        r#"{host: a, target: 80, buffer: true, error-page: 'http://b/{status}', error-status: 404, header: 'A:"b",c'}"#;
+    let project = project(&web(&format!("x-skep: {{routes: [{route}]}}")));
+    let expected = r#"a:80,"header=A:""b"",c",error-page=http://b/{status},error-status=404,buffer"#;
+    let is_expected = |text: &str| text.parse::<skep_routes::RouteSpec>().unwrap().to_string() == expected;
+    let routes = &project.services["web"].extensions.routes;
+    assert!(matches!(&routes[..], [crate::extensions::Route::Short(text)] if is_expected(text)), "{routes:?}");
+}
+
 /// Values that a part of the schema accepts, and values that it rejects.
 fn samples(root: &Value, schema: &Value) -> (Vec<Value>, Vec<Value>) {
     let list = |key: &str| schema[key].as_array().cloned().unwrap_or_default();

@@ -94,6 +94,7 @@ impl Configuration {
             match middleware {
                 Middleware::ForwardAuth(ForwardAuth { target: Some(target), .. }) => targets.push(target),
                 Middleware::ForwardAuth(auth) => *self.external_urls.entry(auth.url.clone()).or_default() += step,
+                Middleware::ErrorPages(pages) => targets.extend(&pages.target),
                 _ => {}
             }
         }

@@ -26,7 +26,7 @@ pub(super) fn decode_entry(given: &ProxyEntry) -> Option<Entry> {
     Some(Entry::Routes(ServiceRoutes {
         service_id: service["service_id"].as_str()?.to_owned(),
         service_name: service["service_name"].as_str().unwrap_or_default().to_owned(),
-        routes: service["routes"].as_array()?.iter().map(decode_route).collect(),
+        routes: service.get("full_routes").unwrap_or(&service["routes"]).as_array()?.iter().map(decode_route).collect(),
     }))
 }
 
@@ -42,6 +42,7 @@ fn decode_route(value: &Value) -> Route {
         path: or_default(&given["path"]),
         schemes: or_default(&given["schemes"]),
         clients: or_default(&given["clients"]),
+        conditions: or_default(&given["conditions"]),
         priority: or_default(&given["priority"]),
     };
     Route::deserialize(value).unwrap_or_else(|_| Route {

@@ -4,13 +4,13 @@ use std::io::Write;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{
     ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, TRAILER, VARY,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::{Body, Frame};
+use skep_routes::Compression;
 
 use crate::body::{NextFrame, ResponseBody};
 use crate::headers::{has_token, tokens};
@@ -18,35 +18,46 @@ use crate::headers::{has_token, tokens};
 /// A smaller body fits into one packet anyway.
 const MIN_BYTES: u64 = 1024;
 /// Low, since the thread serves other requests too.
-const LEVEL: Compression = Compression::new(3);
+const LEVEL: flate2::Compression = flate2::Compression::new(3);
 
-pub(super) fn is_accepted(request: &HeaderMap) -> bool {
-    tokens(request, ACCEPT_ENCODING).any(|token| {
-        let (coding, parameter) = token.split_once(';').unwrap_or((token, ""));
-        let weight = parameter.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
-        coding.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
-    })
+pub(super) fn is_accepted(options: &Compression, request: &HeaderMap) -> bool {
+    let accepts = |name: &str| {
+        tokens(request, ACCEPT_ENCODING).find_map(|token| {
+            let (coding, parameter) = token.split_once(';').unwrap_or((token, ""));
+            let weight = parameter.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
+            coding.trim().eq_ignore_ascii_case(name).then_some(weight != Some(0.0))
+        })
+    };
+    accepts("gzip").or_else(|| accepts("*")).unwrap_or(options.by_default && !request.contains_key(ACCEPT_ENCODING))
 }
 
-fn is_compressible(response: &Response<ResponseBody>) -> bool {
+fn is_compressible(options: &Compression, response: &Response<ResponseBody>) -> bool {
     let headers = response.headers();
     let media_type = tokens(headers, CONTENT_TYPE).next().and_then(|value| value.split(';').next());
     let media_type = media_type.unwrap_or_default().trim().to_ascii_lowercase();
     let is_text = media_type.starts_with("text/")
         || ["json", "xml", "javascript", "wasm"].iter().any(|end| media_type.ends_with(end));
-    is_text
-        && media_type != "text/event-stream"
+    let is_included = match &options.included_types[..] {
+        [] => is_text && media_type != "text/event-stream",
+        types => types.contains(&media_type),
+    };
+    is_included
+        && !options.excluded_types.contains(&media_type)
         && !media_type.starts_with("application/grpc")
         && response.status() != StatusCode::PARTIAL_CONTENT
         && !response.body().is_end_stream()
-        && response.body().size_hint().exact().is_none_or(|bytes| bytes >= MIN_BYTES)
+        && response.body().size_hint().exact().is_none_or(|bytes| bytes >= options.min_bytes.unwrap_or(MIN_BYTES))
         && !headers.contains_key(CONTENT_ENCODING)
         && !headers.contains_key(TRAILER)
         && !has_token(headers, CACHE_CONTROL, "no-transform")
 }
 
-pub(super) fn apply(mut response: Response<ResponseBody>, is_accepted: bool) -> Response<ResponseBody> {
-    if !is_compressible(&response) {
+pub(super) fn apply(
+    options: &Compression,
+    mut response: Response<ResponseBody>,
+    is_accepted: bool,
+) -> Response<ResponseBody> {
+    if !is_compressible(options, &response) {
         return response;
     }
     let headers = response.headers_mut();

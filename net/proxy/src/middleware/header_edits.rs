@@ -3,6 +3,8 @@
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_REQUEST_METHOD, ORIGIN, VARY};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use regex::Regex;
+use skep_routes::compile_regex;
 
 use super::{Answer, CompileError};
 use crate::headers::{has_token, remove_all_spellings};
@@ -26,6 +28,7 @@ impl HeaderEdits {
 
 pub(crate) struct Cors {
     origins: Vec<HeaderValue>,
+    origin_regexes: Vec<Regex>,
     preflight: HeaderEdits,
     response: HeaderEdits,
 }
@@ -34,13 +37,17 @@ impl Cors {
     pub(super) fn new(cors: &skep_routes::Cors) -> Result<Self, CompileError> {
         Ok(Self {
             origins: cors.origins.iter().map(|origin| origin.parse()).collect::<Result<_, _>>()?,
+            origin_regexes: cors.origin_regexes.iter().map(|text| compile_regex(text)).collect::<Result<_, _>>()?,
             preflight: HeaderEdits::new(&cors.preflight)?,
             response: HeaderEdits::new(&cors.response)?,
         })
     }
 
     pub(super) fn allowed_origin(&self, request: &HeaderMap) -> Option<HeaderValue> {
-        self.origins.iter().find(|origin| *origin == "*" || request.get(ORIGIN) == Some(origin)).cloned()
+        let origin = request.get(ORIGIN);
+        let is_match = |text: &str| self.origin_regexes.iter().any(|regex| regex.is_match(text));
+        let listed = self.origins.iter().find(|listed| *listed == "*" || origin == Some(listed));
+        listed.or_else(|| origin.filter(|origin| origin.to_str().is_ok_and(is_match))).cloned()
     }
 
     pub(super) fn answer_preflight(&self, head: &Parts) -> Answer {

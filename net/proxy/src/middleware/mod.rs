@@ -1,32 +1,43 @@
 //! Middlewares: each changes a request, answers it, or leaves an edit for its response.
 
+mod access;
 mod basic_auth;
+mod buffer;
 mod compress;
+mod content_type;
+mod error_pages;
 mod forward_auth;
 mod header_edits;
+mod in_flight;
 mod rate_limit;
+mod read_ahead;
 mod redirect;
 mod rewrite;
+mod source;
 
 use std::sync::Arc;
 
 use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 use hyper::body::Body;
-use ipnet::IpNet;
-use skep_routes::{Middleware, compile_regex, contains_address};
+use skep_routes::{AllowList, Compression, IpStrategy, Middleware, RequestSource, compile_regex};
 
+pub(crate) use buffer::BufferMemory;
 pub(crate) use compress::GzipBody;
+pub(crate) use in_flight::InFlightPermit;
 pub(crate) use redirect::redirect_to_https;
 
+use crate::Scheme;
 use crate::body::{RequestBody, ResponseBody};
 use crate::exchange::Exchange;
 use crate::refusal::Refusal;
 use crate::request::Host;
 use crate::upstream::Upstreams;
 use basic_auth::BasicAuth;
+use error_pages::{ErrorPages, PageRequest};
 use forward_auth::ForwardAuth;
 use header_edits::{Cors, HeaderEdits};
+use in_flight::InFlightLimiter;
 use rate_limit::RateLimiter;
 use redirect::Redirector;
 use rewrite::PathRewrite;
@@ -36,8 +47,6 @@ pub(crate) type CompileError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A middleware's own response; `None` lets the request continue.
 type Answer = Option<Response<ResponseBody>>;
-
-const FORBIDDEN: Refusal = Refusal(StatusCode::FORBIDDEN, "Your address is not allowed.\n");
 
 /// A request on its way through the middlewares.
 pub(crate) struct Call<'a> {
@@ -49,28 +58,49 @@ pub(crate) struct Call<'a> {
 
 /// A compiled [`Middleware`].
 pub(crate) enum Step {
-    Allow(Vec<IpNet>),
+    Allow(AllowList),
+    AllowedHosts { hosts: Vec<String>, headers: Vec<String> },
+    InFlight(InFlightLimiter),
     RateLimit(RateLimiter),
     MaxBody(u64),
     BasicAuth(BasicAuth),
-    ForwardAuth(ForwardAuth),
+    ForwardAuth(Box<ForwardAuth>),
     Redirect(Redirector),
     Path(PathRewrite),
     Headers { request: HeaderEdits, response: HeaderEdits },
     Cors(Cors),
-    Compress,
+    HttpsHeaders { response: HeaderEdits, indicators: Vec<(String, String)> },
+    Compress(Compression),
+    Buffer { max_response_bytes: Option<u64> },
+    ErrorPages(Box<ErrorPages>),
+    DetectContentType,
 }
 
 impl Step {
     pub(crate) fn new(middleware: &Middleware, upstreams: &mut Upstreams) -> Result<Self, CompileError> {
         Ok(match middleware {
-            Middleware::Allow(networks) => Self::Allow(networks.clone()),
-            Middleware::RateLimit(limit) => Self::RateLimit(RateLimiter::new(*limit)),
+            Middleware::Allow(networks) => Self::Allow(AllowList {
+                networks: networks.clone(),
+                strategy: IpStrategy::default(),
+                status: StatusCode::FORBIDDEN.as_u16(),
+            }),
+            Middleware::AllowList(list) => Self::Allow(list.clone()),
+            Middleware::AllowedHosts { hosts, headers } => {
+                Self::AllowedHosts { hosts: hosts.clone(), headers: headers.clone() }
+            }
+            Middleware::RateLimit(limit) => Self::RateLimit(RateLimiter::new(*limit, RequestSource::default())),
+            Middleware::RateLimitBy { limit, source } => Self::RateLimit(RateLimiter::new(*limit, source.clone())),
+            Middleware::InFlight { requests, source } => {
+                Self::InFlight(InFlightLimiter::new(*requests, source.clone()))
+            }
             Middleware::MaxBody(bytes) => Self::MaxBody(*bytes),
             Middleware::BasicAuth(auth) => Self::BasicAuth(BasicAuth::new(auth)?),
-            Middleware::ForwardAuth(auth) => Self::ForwardAuth(ForwardAuth::new(auth, upstreams)?),
+            Middleware::ForwardAuth(auth) => Self::ForwardAuth(ForwardAuth::new(auth, upstreams)?.into()),
             Middleware::Redirect { to, permanent } => Self::Redirect(Redirector::new(to, *permanent)?),
             Middleware::StripPrefix(prefixes) => Self::Path(PathRewrite::Strip(prefixes.clone())),
+            Middleware::StripPrefixRegex(texts) => {
+                Self::Path(PathRewrite::StripRegex(texts.iter().map(|it| compile_regex(it)).collect::<Result<_, _>>()?))
+            }
             Middleware::AddPrefix(prefix) => Self::Path(PathRewrite::Add(prefix.clone())),
             Middleware::ReplacePath(rewrite) => {
                 Self::Path(PathRewrite::Replace(compile_regex(&rewrite.regex)?, rewrite.replacement.clone()))
@@ -80,8 +110,20 @@ impl Step {
                 response: HeaderEdits::new(&headers.response)?,
             },
             Middleware::Cors(cors) => Self::Cors(Cors::new(cors)?),
-            Middleware::Compress => Self::Compress,
+            Middleware::HttpsHeaders { response, indicators } => {
+                Self::HttpsHeaders { response: HeaderEdits::new(response)?, indicators: indicators.clone() }
+            }
+            Middleware::Compress => Self::Compress(Compression::default()),
+            Middleware::CompressWith(options) => Self::Compress(options.clone()),
+            &Middleware::Buffer { max_response_bytes } => Self::Buffer { max_response_bytes },
+            Middleware::ErrorPages(pages) => Self::ErrorPages(ErrorPages::new(pages, upstreams)?.into()),
+            Middleware::DetectContentType => Self::DetectContentType,
         })
+    }
+
+    /// Whether it also applies to a request that would avoid its route by another spelling.
+    pub(crate) fn is_limit(&self) -> bool {
+        matches!(self, Self::RateLimit(_) | Self::MaxBody(_) | Self::InFlight(_))
     }
 }
 
@@ -89,18 +131,38 @@ impl Step {
 pub(crate) enum ResponseEdit<'a> {
     Headers(&'a HeaderEdits),
     Cors(&'a Cors, Option<HeaderValue>),
-    Compress { is_accepted: bool },
+    AuthCookies(&'a ForwardAuth, Vec<HeaderValue>),
+    Compress { options: &'a Compression, is_accepted: bool },
+    MaxBody(u64),
+    ErrorPage(&'a ErrorPages, Box<PageRequest>),
+    DetectContentType,
 }
 
-impl ResponseEdit<'_> {
-    pub(crate) fn apply(self, mut response: Response<ResponseBody>) -> Response<ResponseBody> {
-        match self {
-            Self::Headers(edits) => edits.apply(response.headers_mut()),
-            Self::Cors(cors, origin) => cors.apply(origin, response.headers_mut()),
-            Self::Compress { is_accepted } => return compress::apply(response, is_accepted),
+/// Applies the edits that [`run`] has left, the last one first.
+pub(crate) async fn finish(
+    edits: Vec<ResponseEdit<'_>>,
+    mut response: Response<ResponseBody>,
+    exchange: &Arc<Exchange>,
+) -> Response<ResponseBody> {
+    for edit in edits.into_iter().rev() {
+        match edit {
+            ResponseEdit::Headers(edits) => edits.apply(response.headers_mut()),
+            ResponseEdit::Cors(cors, origin) => cors.apply(origin, response.headers_mut()),
+            ResponseEdit::AuthCookies(auth, cookies) => auth.set_cookies(cookies, response.headers_mut()),
+            ResponseEdit::Compress { options, is_accepted } => {
+                response = compress::apply(options, response, is_accepted)
+            }
+            ResponseEdit::MaxBody(bytes) => {
+                let limited = buffer::limit_response(response, bytes, buffer::RESPONSE_TOO_LARGE, exchange);
+                response = Box::pin(limited).await.unwrap_or_else(Response::from);
+            }
+            ResponseEdit::ErrorPage(pages, request) => {
+                response = Box::pin(pages.apply(*request, response, exchange)).await
+            }
+            ResponseEdit::DetectContentType => response = Box::pin(content_type::apply(response, exchange)).await,
         }
-        response
     }
+    response
 }
 
 /// Runs the steps until one answers.
@@ -109,17 +171,18 @@ pub(crate) async fn run<'a>(
     call: &mut Call<'_>,
     edits: &mut Vec<ResponseEdit<'a>>,
 ) -> Answer {
-    let client = call.exchange.connection.client;
     for step in steps {
         let answer = match step {
-            Step::Allow(networks) => (!contains_address(networks, client)).then(|| FORBIDDEN.into()),
-            Step::RateLimit(limiter) => limiter.check(client, call.exchange.started),
+            Step::Allow(list) => access::check_address(list, call),
+            Step::AllowedHosts { hosts, headers } => access::check_host(hosts, headers, call),
+            Step::RateLimit(limiter) => limiter.check(call),
+            Step::InFlight(limiter) => limiter.check(call),
             Step::MaxBody(bytes) => {
                 call.body.limit(*bytes);
                 (call.body.size_hint().lower() > *bytes).then(|| Refusal::TOO_LARGE.into())
             }
             Step::BasicAuth(auth) => auth.check(&mut call.head.headers).await,
-            Step::ForwardAuth(auth) => Box::pin(auth.check(call)).await,
+            Step::ForwardAuth(auth) => Box::pin(auth.check(call, edits)).await,
             Step::Redirect(redirector) => redirector.check(call),
             Step::Path(rewrite) => rewrite.apply(&mut call.head).err().map(Response::from),
             Step::Headers { request, response } => {
@@ -131,8 +194,28 @@ pub(crate) async fn run<'a>(
                 edits.push(ResponseEdit::Cors(cors, cors.allowed_origin(&call.head.headers)));
                 cors.answer_preflight(&call.head)
             }
-            Step::Compress => {
-                edits.push(ResponseEdit::Compress { is_accepted: compress::is_accepted(&call.head.headers) });
+            Step::HttpsHeaders { response, indicators } => {
+                let has = |(name, value): &(String, String)| call.head.headers.get(name).is_some_and(|it| it == value);
+                if call.exchange.origin.scheme == Scheme::Https || indicators.iter().any(has) {
+                    edits.push(ResponseEdit::Headers(response));
+                }
+                None
+            }
+            Step::Compress(options) => {
+                let is_accepted = compress::is_accepted(options, &call.head.headers);
+                edits.push(ResponseEdit::Compress { options, is_accepted });
+                None
+            }
+            Step::Buffer { max_response_bytes } => {
+                edits.extend(max_response_bytes.map(ResponseEdit::MaxBody));
+                Box::pin(buffer::buffer_request(call)).await.err().map(Response::from)
+            }
+            Step::ErrorPages(pages) => {
+                edits.push(ResponseEdit::ErrorPage(pages, ErrorPages::prepare(call).into()));
+                None
+            }
+            Step::DetectContentType => {
+                edits.push(ResponseEdit::DetectContentType);
                 None
             }
         };

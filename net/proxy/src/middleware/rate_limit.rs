@@ -1,28 +1,29 @@
 //! A token bucket for each client, stored as the time at which it is full again.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use http::header::RETRY_AFTER;
 use http::{Response, StatusCode};
-use skep_routes::RateLimit;
+use skep_routes::{RateLimit, RequestSource};
 use tokio::time::Instant;
 
-use super::Answer;
+use super::source::SourceKeys;
+use super::{Answer, Call};
 use crate::lock;
 use crate::refusal::Refusal;
 
 /// Further clients share one bucket.
 const MAX_CLIENTS: usize = 1 << 16;
-const SHARED_BUCKET: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+const SHARED_BUCKET: u64 = 0;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct RateLimiter {
     /// The time in which one token is added.
     interval: Duration,
     burst: u32,
+    keys: SourceKeys,
     created: Instant,
     buckets: Mutex<Buckets>,
 }
@@ -30,30 +31,26 @@ pub(crate) struct RateLimiter {
 /// Times count from `created`.
 #[derive(Default)]
 struct Buckets {
-    full_at: HashMap<IpAddr, Duration>,
+    full_at: HashMap<u64, Duration>,
     next_sweep: Duration,
 }
 
 impl RateLimiter {
-    pub(super) fn new(limit: RateLimit) -> Self {
+    pub(super) fn new(limit: RateLimit, source: RequestSource) -> Self {
+        let keys = SourceKeys::new(source);
         let interval = Duration::from_millis(limit.period_ms) / limit.requests.max(1);
-        Self { interval, burst: limit.burst.max(1), created: Instant::now(), buckets: Mutex::default() }
+        Self { interval, burst: limit.burst.max(1), keys, created: Instant::now(), buckets: Mutex::default() }
     }
 
-    pub(super) fn check(&self, client: IpAddr, now: Instant) -> Answer {
-        let wait = self.take_token(client, now - self.created).err()?;
+    pub(super) fn check(&self, call: &Call<'_>) -> Answer {
+        let wait = self.take_token(self.keys.key(call), call.exchange.started - self.created).err()?;
         let mut response = Response::from(Refusal(StatusCode::TOO_MANY_REQUESTS, "Too many requests.\n"));
         response.headers_mut().insert(RETRY_AFTER, (wait.as_secs_f64().ceil() as u64).into());
         Some(response)
     }
 
     /// The error is the time until there is one.
-    fn take_token(&self, client: IpAddr, now: Duration) -> Result<(), Duration> {
-        let client = match client {
-            // One host usually has a whole /64.
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address => address,
-        };
+    fn take_token(&self, client: u64, now: Duration) -> Result<(), Duration> {
         let mut buckets = lock(&self.buckets);
         if now >= buckets.next_sweep {
             buckets.full_at.retain(|_, full_at| *full_at > now);
@@ -76,20 +73,16 @@ mod tests {
 
     #[test]
     fn a_bucket_allows_its_burst_and_refills_at_the_rate() {
-        let limiter = RateLimiter::new(RateLimit { requests: 2, period_ms: 1000, burst: 3 });
-        let passed = |network, ms| {
-            let take = |host: &u16| {
-                limiter.take_token([network, 0, 0, 0, 0, 0, 0, *host].into(), Duration::from_millis(ms)).is_ok()
-            };
-            (0..9).filter(take).count()
-        };
+        let limiter = RateLimiter::new(RateLimit { requests: 2, period_ms: 1000, burst: 3 }, RequestSource::Host);
+        let passed =
+            |client, ms| (0..9).filter(|_| limiter.take_token(client, Duration::from_millis(ms)).is_ok()).count();
         assert_eq!([passed(1, 0), passed(2, 0), passed(1, 499), passed(1, 1000), passed(1, 60_000)], [3, 3, 0, 2, 3]);
     }
 
     #[test]
     fn the_number_of_buckets_is_bounded() {
-        let limiter = RateLimiter::new(RateLimit { requests: 1, period_ms: 1000, burst: 1 });
-        let take = |client: &u32| limiter.take_token(Ipv4Addr::from_bits(*client).into(), Duration::ZERO).is_ok();
+        let limiter = RateLimiter::new(RateLimit { requests: 1, period_ms: 1000, burst: 1 }, RequestSource::Host);
+        let take = |client: &u64| limiter.take_token(*client, Duration::ZERO).is_ok();
         assert_eq!((1..70_000).filter(take).count(), MAX_CLIENTS + 1);
     }
 }

@@ -24,7 +24,7 @@ impl Redirector {
     }
 
     pub(super) fn check(&self, call: &Call<'_>) -> Answer {
-        let (scheme, path) = (call.exchange.connection.scheme, path_and_query(&call.head.uri));
+        let (scheme, path) = (call.exchange.origin.scheme, path_and_query(&call.head.uri));
         let location = match &self.to {
             Redirect::Https(port) => {
                 return (scheme == Scheme::Http).then(|| redirect_to_https(call, *port, self.is_permanent));
@@ -43,8 +43,8 @@ impl Redirector {
 
 pub(crate) fn redirect_to_https(call: &Call<'_>, port: Option<u16>, is_permanent: bool) -> Response<ResponseBody> {
     let settings = &call.exchange.connection.state.tables().settings;
-    // The client used port 80 and arrived at another, so something in front translates the standard ports.
-    let is_translated = !call.host.has_port && settings.http_port != 80;
+    // The client used port 80 and arrived at another or through a front, so the proxy's own ports are not the public ones.
+    let is_translated = !call.host.has_port && (settings.http_port != 80 || call.exchange.origin.is_trusted);
     let port = match port.unwrap_or(if is_translated { 443 } else { settings.https_port }) {
         443 => String::new(),
         port => format!(":{port}"),

@@ -10,23 +10,40 @@ use crate::request::with_path;
 
 pub(crate) enum PathRewrite {
     Strip(Vec<String>),
+    StripRegex(Vec<Regex>),
     Add(String),
     Replace(Regex, String),
 }
 
+/// The values of `X-Forwarded-Prefix` that the proxy has added itself, as an extension of the request.
+#[derive(Clone, Default)]
+pub(super) struct StrippedPrefixes(pub Vec<HeaderValue>);
+
 impl PathRewrite {
+    /// The length of the prefix to remove.
+    fn prefix_length(&self, path: &str) -> Option<usize> {
+        match self {
+            Self::Strip(prefixes) => prefixes.iter().find(|prefix| path.starts_with(*prefix)).map(String::len),
+            Self::StripRegex(regexes) => {
+                let mut matches = regexes.iter().filter_map(|regex| regex.find(path));
+                matches.find(|it| !it.is_empty() && path.starts_with(it.as_str())).map(|it| it.len())
+            }
+            Self::Add(_) | Self::Replace(..) => None,
+        }
+    }
+
     pub(super) fn apply(&self, head: &mut Parts) -> Result<(), Refusal> {
         let path = head.uri.path();
         let (new, header) = match self {
-            Self::Strip(prefixes) => {
-                match prefixes.iter().find_map(|prefix| Some((prefix, path.strip_prefix(prefix)?))) {
-                    // `/apiadmin` would reach `/admin` past the route for `/api/admin`.
-                    Some((prefix, rest)) if !(rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/')) => {
-                        return Err(Refusal::NO_ROUTE);
-                    }
-                    Some((prefix, rest)) => (rest.to_owned(), Some(("x-forwarded-prefix", prefix.as_str()))),
-                    None => return Ok(()),
+            Self::Strip(_) | Self::StripRegex(_) => {
+                let Some(length) = self.prefix_length(path) else { return Ok(()) };
+                let (prefix, rest) = path.split_at(length);
+                // `/apiadmin` would reach `/admin` past the route for `/api/admin`.
+                if !(rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/')) {
+                    return Err(Refusal::NO_ROUTE);
                 }
+                head.extensions.get_or_insert_default::<StrippedPrefixes>().0.extend(HeaderValue::from_str(prefix));
+                (rest.to_owned(), Some(("x-forwarded-prefix", prefix)))
             }
             Self::Add(prefix) => (format!("{prefix}{path}"), None),
             Self::Replace(regex, replacement) if regex.is_match(path) => {

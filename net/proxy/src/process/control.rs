@@ -135,6 +135,6 @@ fn refuse_unknown_routes(entry: &Value) -> Option<Entry> {
     Some(Entry::Routes(ServiceRoutes {
         service_id: service["service_id"].as_str()?.to_owned(),
         service_name: service["service_name"].as_str()?.to_owned(),
-        routes: service["routes"].as_array()?.iter().filter_map(parse).collect(),
+        routes: service.get("full_routes").unwrap_or(&service["routes"]).as_array()?.iter().filter_map(parse).collect(),
     }))
 }

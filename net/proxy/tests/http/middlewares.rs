@@ -51,7 +51,7 @@ async fn headers_are_set_and_removed() {
     let cors = Cors {
         origins: vec!["https://b.test".into()],
         preflight: pairs(&[("Access-Control-Max-Age", "9")]),
-        response: vec![],
+        ..Cors::default()
     };
     let proxy = Fixture::new([route("a.test", [Middleware::Headers(headers), Middleware::Cors(cors)])]).await;
     let response = proxy.get("a.test", "X_Role: admin\r\nConnection: X-Role\r\nOrigin: https://c.test\r\n").await;
@@ -107,8 +107,8 @@ async fn forward_auth_admits_only_after_a_success() {
     let auth = ForwardAuth {
         url: "http://auth/verify?rd=x".into(),
         target: target("auth"),
-        request_headers: vec![],
         response_headers,
+        ..ForwardAuth::default()
     };
     let proxy = Fixture::new([route("a.test", [Middleware::ForwardAuth(auth)])]).await;
     check(&proxy.get("a.test", "").await, &["502 Bad", "authentication server"]);

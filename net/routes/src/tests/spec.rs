@@ -13,6 +13,8 @@ fn routes_have_a_canonical_form() {
         ("[0::1]/a=b:c:80,allow=10.1.2.3/8,allow=::1", "[::1]/a=b:c:80,allow=10.0.0.0/8,allow=::1/128"),
         ("a.com,permanent=true,redirect=https://b.com", "host=a.com,redirect=https://b.com,permanent"),
         (r#"a:1,header="A: b, c",header=ETag:"x""#, r#"a:1,"header=A:b, c","header=ETag:""x""""#),
+        ("*.a.com:80,tls=acme", "*.a.com:80,tls=acme"),
+        ("a:80,buffer=true,target-verify,target-ca=c,protocol=HTTPS", "a:80,protocol=https,target-ca=c,buffer"),
         ("*.localhost:80,https-redirect=false", "*.localhost:80,https-redirect=false"),
     ] {
         let spec: RouteSpec = text.parse().unwrap();
@@ -39,6 +41,13 @@ fn invalid_routes_are_refused_with_the_remedy() {
         ("*.a.com:80", "tls=secret:NAME"),
         ("*:80", "tls=internal"),
         ("*.local:80,tls=acme", "tls=internal"),
+        ("a:80,protocol=https", "target-ca=SECRET"),
+        ("a:80,protocol=https,target-ca=c,target-verify=false", "either"),
+        ("a:80,target-ca=c", "needs protocol=https"),
+        ("*.local:80,protocol=https,target-ca=c", "target-name"),
+        ("a:80,error-page=http://b.com/x", "http://SERVICE"),
+        ("a:80,error-page=http://b/{code}", "{status}"),
+        ("a:80,error-status=500", "needs error-page"),
         ("a/b/*:80", "wildcard"),
         ("a/b?c:80", "'?'"),
         ("a:80,target=81", "twice"),

@@ -1,6 +1,9 @@
 //! Traefik's `headers` middleware: custom headers, security headers, CORS and the old redirect to HTTPS.
 
+use std::collections::BTreeMap;
+
 use super::labels::Labels;
+use super::pattern::go_regex;
 use crate::error::Result;
 use crate::{Cors, Headers, Middleware, Redirect, Rewrite, values};
 
@@ -11,12 +14,11 @@ const SECURITY_FLAGS: [(&str, &str, &str); 3] = [
     ("browserxssfilter", "x-xss-protection", "1; mode=block"),
 ];
 /// The option, and the header that gets its value.
-const SECURITY_VALUES: [(&str, &str); 8] = [
+const SECURITY_VALUES: [(&str, &str); 7] = [
     ("customframeoptionsvalue", "x-frame-options"),
     ("custombrowserxssvalue", "x-xss-protection"),
     ("contentsecuritypolicy", "content-security-policy"),
     ("contentsecuritypolicyreportonly", "content-security-policy-report-only"),
-    ("publickey", "public-key-pins"),
     ("referrerpolicy", "referrer-policy"),
     ("featurepolicy", "feature-policy"),
     ("permissionspolicy", "permissions-policy"),
@@ -25,17 +27,46 @@ const SECURITY_VALUES: [(&str, &str); 8] = [
 type Pairs = Vec<(String, String)>;
 
 pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
-    options.ignore(&["addvaryheader", "forcestsheader", "hostsproxyheaders", "sslproxyheaders"]);
-    options.accept_default("isdevelopment", "false");
-    options.accept_default("sslforcehost", "false");
+    let indicators = custom(&options.subtree("sslproxyheaders"))?;
+    let (hosts, redirect) = (allowed_hosts(options)?, ssl_redirect(options)?);
+    if redirect.is_some() && !indicators.is_empty() {
+        options.warn("sslproxyheaders", "sslredirect reads only X-Forwarded-Proto, from --proxy-trusted-from");
+    }
+    let is_production = !options.flag("isdevelopment")?;
+    let mut always = security(options)?;
+    let pins = options.optional("publickey", policy)?.map(|value| ("public-key-pins".to_owned(), value));
+    let mut over_https = Vec::from_iter(pins.filter(|_| is_production));
+    let sts = strict_transport_security(options)?.filter(|_| is_production);
+    if options.flag("forcestsheader")? {
+        always.extend(sts);
+    } else {
+        over_https.extend(sts);
+    }
     // Of two with the same name, the later one stays.
-    let response = security(options)?.into_iter().chain(custom(&options.subtree("customresponseheaders"))?);
+    always.extend(custom(&options.subtree("customresponseheaders"))?);
     let headers = Headers {
         request: custom(&options.subtree("customrequestheaders"))?,
-        response: std::collections::BTreeMap::from_iter(response).into_iter().collect(),
+        response: BTreeMap::from_iter(always).into_iter().collect(),
     };
-    let headers = (headers != Headers::default()).then_some(Middleware::Headers(headers));
-    Ok([cors(options)?, headers, ssl_redirect(options)?].into_iter().flatten().collect())
+    let steps = [
+        cors(options)?,
+        (headers != Headers::default()).then_some(Middleware::Headers(headers)),
+        hosts.filter(|_| is_production),
+        redirect.filter(|_| is_production),
+        (!over_https.is_empty()).then_some(Middleware::HttpsHeaders { response: over_https, indicators }),
+    ];
+    Ok(steps.into_iter().flatten().collect())
+}
+
+fn allowed_hosts(options: &mut Labels) -> Result<Option<Middleware>> {
+    let hosts = options.list("allowedhosts", values::header_value)?;
+    let headers = options.list("hostsproxyheaders", values::header_name)?;
+    Ok((!hosts.is_empty()).then_some(Middleware::AllowedHosts { hosts, headers }))
+}
+
+/// A policy is often written over several lines.
+fn policy(text: &str) -> Result<String> {
+    values::header_value(&text.replace(['\r', '\n'], " "))
 }
 
 fn custom(labels: &Labels) -> Result<Pairs> {
@@ -52,21 +83,28 @@ fn security(options: &mut Labels) -> Result<Pairs> {
         headers.extend(options.flag(key)?.then(|| (name.to_owned(), value.to_owned())));
     }
     for (key, name) in SECURITY_VALUES {
-        // A policy is often written over several lines.
-        let value = options.optional(key, |text| values::header_value(&text.replace(['\r', '\n'], " ")))?;
+        let value = options.optional(key, policy)?;
+        if value.as_ref().is_some_and(|value| value.contains("$NONCE")) {
+            options.warn(key, "$NONCE is not replaced: let the service set this header");
+        }
         headers.extend(value.map(|value| (name.to_owned(), value)));
-    }
-    let subdomains = if options.flag("stsincludesubdomains")? { "; includeSubDomains" } else { "" };
-    let preload = if options.flag("stspreload")? { "; preload" } else { "" };
-    if let Some(seconds @ 1..) = options.optional("stsseconds", values::number::<u64>)? {
-        headers.push(("strict-transport-security".to_owned(), format!("max-age={seconds}{subdomains}{preload}")));
     }
     Ok(headers)
 }
 
+fn strict_transport_security(options: &mut Labels) -> Result<Option<(String, String)>> {
+    let subdomains = if options.flag("stsincludesubdomains")? { "; includeSubDomains" } else { "" };
+    let preload = if options.flag("stspreload")? { "; preload" } else { "" };
+    let seconds = options.optional("stsseconds", values::number::<u64>)?.filter(|seconds| *seconds > 0);
+    Ok(seconds.map(|it| ("strict-transport-security".to_owned(), format!("max-age={it}{subdomains}{preload}"))))
+}
+
 fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
-    let mut cors =
-        Cors { origins: options.list("accesscontrolalloworiginlist", values::header_value)?, ..Cors::default() };
+    let mut cors = Cors {
+        origins: options.list("accesscontrolalloworiginlist", values::header_value)?,
+        origin_regexes: options.list("accesscontrolalloworiginlistregex", go_regex)?,
+        ..Cors::default()
+    };
     if options.flag("accesscontrolallowcredentials")? {
         cors.response.push(("access-control-allow-credentials".to_owned(), "true".to_owned()));
     }
@@ -80,10 +118,16 @@ fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
     cors.preflight.extend(list_header("access-control-allow-headers")?);
     cors.preflight.extend(list_header("access-control-allow-methods")?);
     cors.preflight.extend(max_age.map(|seconds| ("access-control-max-age".to_owned(), seconds.to_string())));
-    Ok((cors != Cors::default()).then_some(Middleware::Cors(cors)))
+    let is_used = cors != Cors::default();
+    if options.optional("addvaryheader", values::boolean)?.is_some_and(|adds| adds != is_used) {
+        options.warn("addvaryheader", "Vary: Origin is added exactly if another CORS option is set");
+    }
+    Ok(is_used.then_some(Middleware::Cors(cors)))
 }
 
 fn ssl_redirect(options: &mut Labels) -> Result<Option<Middleware>> {
+    options.accept_default("sslforcehost", "false");
+    options.no_effect(&["sslforcehost"], "Traefik 3 has dropped it too, in favour of redirectregex");
     let to = match options.optional("sslhost", |host| values::url(&format!("https://{host}")))? {
         Some(url) => {
             Redirect::Regex(Rewrite { regex: "^http://[^/]*(.*)$".to_owned(), replacement: url.text + "${1}" })

@@ -1,12 +1,18 @@
 //! Traefik's middlewares. The function for a type reads the options that it knows, and the caller refuses the rest.
 
+mod auth;
+mod limits;
+mod responses;
+
 use super::headers::headers;
 use super::labels::{Labels, list, reference};
 use super::pattern::go_regex;
 use crate::declaration::Definition;
 use crate::error::{Result, bail, error};
 use crate::htpasswd::Users;
-use crate::{BasicAuth, ForwardAuth, Middleware, RateLimit, Redacted, Redirect, Rewrite, values};
+use crate::{BasicAuth, Middleware, Redacted, Redirect, Rewrite, values};
+
+const RETRIES: &str = "the proxy always tries other tasks if a request is safe to repeat, and never after a response";
 
 /// Reads `traefik.http.middlewares.NAME`.
 pub(super) fn definition(labels: Labels) -> Result<Definition> {
@@ -28,23 +34,38 @@ pub(super) fn steps(kind: &str, mut labels: Labels) -> Result<Vec<Middleware>> {
     let steps = match kind {
         "addprefix" => vec![options.required("prefix", add_prefix)?],
         "basicauth" => vec![basic_auth(options)?],
-        "buffering" => Vec::from_iter(buffering(options)?),
-        "compress" => Vec::from_iter(compress(options)?),
-        "forwardauth" => vec![forward_auth(options)?],
+        "buffering" => limits::buffering(options)?,
+        "compress" => Vec::from_iter(responses::compress(options)?),
+        "contenttype" => Vec::from_iter(responses::content_type(options)?),
+        "errors" => vec![responses::errors(options)?],
+        "forwardauth" => vec![auth::forward_auth(options)?],
         "headers" => headers(options)?,
-        "ipallowlist" | "ipwhitelist" => vec![allow_list(options)?],
-        "ratelimit" => Vec::from_iter(rate_limit(options)?),
+        "inflightreq" => vec![limits::in_flight(options)?],
+        "ipallowlist" | "ipwhitelist" => vec![limits::allow_list(options)?],
+        "ratelimit" => Vec::from_iter(limits::rate_limit(options)?),
         "redirectregex" => {
             vec![Middleware::Redirect { to: Redirect::Regex(rewrite(options)?), permanent: options.flag("permanent")? }]
         }
         "redirectscheme" => vec![redirect_scheme(options)?],
         "replacepath" => vec![options.required("path", replace_path)?],
         "replacepathregex" => vec![Middleware::ReplacePath(rewrite(options)?)],
-        // The proxy always retries what is safe to retry.
-        "retry" => return Ok(Vec::new()),
+        "retry" => {
+            options.warn("", format!("its options have no effect: {RETRIES}"));
+            return Ok(Vec::new());
+        }
         "stripprefix" => {
-            options.ignore(&["forceslash"]);
+            options.accept_default("forceslash", "true");
+            options.no_effect(&["forceslash"], "the remaining path always starts with a slash");
             vec![Middleware::StripPrefix(options.required("prefixes", |text| list(text, values::path_prefix))?)]
+        }
+        "stripprefixregex" => match options.list("regex", go_regex)? {
+            regexes if regexes.is_empty() => return Err(options.error("regex", error!("it is missing or empty"))),
+            regexes => vec![Middleware::StripPrefixRegex(regexes)],
+        },
+        "digestauth" => return Err(options.error("", error!("skep has no digest authentication: use basicauth"))),
+        "plugin" | "circuitbreaker" | "encodedcharacters" | "grpcweb" | "passtlsclientcert" => {
+            let error = error!("this type of middleware is not supported: remove it if the route is safe without it");
+            return Err(options.error("", error));
         }
         _ => Vec::new(),
     };
@@ -95,64 +116,18 @@ fn basic_auth(options: &mut Labels) -> Result<Middleware> {
     }))
 }
 
-fn forward_auth(options: &mut Labels) -> Result<Middleware> {
-    // The proxy never trusts a client's forwarded headers, and `headerfield` is for Traefik's access log.
-    options.ignore(&["trustforwardheader", "headerfield", "maxresponsebodysize", "preservelocationheader"]);
-    for key in ["forwardbody", "preserverequestmethod", "tls.insecureskipverify"] {
-        options.accept_default(key, "false");
-    }
-    Ok(Middleware::ForwardAuth(ForwardAuth {
-        url: options.required("address", values::url)?.text,
-        target: None,
-        request_headers: options.list("authrequestheaders", values::header_name)?,
-        response_headers: options.list("authresponseheaders", values::header_name)?,
-    }))
-}
-
-fn allow_list(options: &mut Labels) -> Result<Middleware> {
-    options.ignore(&["rejectstatuscode"]);
-    options.accept_default("ipstrategy.depth", "0");
-    options.required("sourcerange", |text| list(text, values::network)).map(Middleware::Allow)
-}
-
-fn buffering(options: &mut Labels) -> Result<Option<Middleware>> {
-    options.ignore(&["memrequestbodybytes", "memresponsebodybytes", "retryexpression"]);
-    options.accept_default("maxresponsebodybytes", "0");
-    Ok(options.optional("maxrequestbodybytes", values::number)?.filter(|bytes| *bytes > 0).map(Middleware::MaxBody))
-}
-
-fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
-    let is_enabled = options.optional("", values::boolean)?.unwrap_or(true);
-    options.ignore(&[
-        "excludedcontenttypes",
-        "includedcontenttypes",
-        "minresponsebodybytes",
-        "encodings",
-        "defaultencoding",
-    ]);
-    Ok(is_enabled.then_some(Middleware::Compress))
-}
-
-fn rate_limit(options: &mut Labels) -> Result<Option<Middleware>> {
-    options.accept_default("sourcecriterion.ipstrategy.depth", "0");
-    let period = |text: &str| {
-        if values::is_digits(text) { values::milliseconds(&format!("{text}s")) } else { values::milliseconds(text) }
-    };
-    let limit = RateLimit {
-        requests: options.optional("average", values::number)?.unwrap_or(0),
-        period_ms: options.optional("period", period)?.filter(|period| *period > 0).unwrap_or(1000),
-        burst: options.optional("burst", values::number::<u32>)?.unwrap_or(1).max(1),
-    };
-    Ok((limit.requests > 0).then_some(Middleware::RateLimit(limit)))
-}
-
 fn redirect_scheme(options: &mut Labels) -> Result<Middleware> {
-    let https = |scheme: &str| scheme.eq_ignore_ascii_case("https").then_some(());
-    options.required("scheme", |scheme| {
-        https(scheme).ok_or_else(|| error!("only https is supported: use redirectregex"))
+    let port = options.optional("port", values::port)?;
+    let to = options.required("scheme", |scheme| match scheme.to_ascii_lowercase().as_str() {
+        "https" => Ok(Redirect::Https(port)),
+        "http" => {
+            let port = port.filter(|port| *port != 80).map(|port| format!(":{port}")).unwrap_or_default();
+            Ok(Redirect::Regex(Rewrite {
+                regex: r"^https?://(\[[^\]]*\]|[^:/]*)[^/]*".to_owned(),
+                replacement: format!("http://${{1}}{port}"),
+            }))
+        }
+        _ => bail!("{scheme:?} is neither https nor http: use redirectregex"),
     })?;
-    Ok(Middleware::Redirect {
-        to: Redirect::Https(options.optional("port", values::port)?),
-        permanent: options.flag("permanent")?,
-    })
+    Ok(Middleware::Redirect { to, permanent: options.flag("permanent")? })
 }

@@ -1,0 +1,43 @@
+//! The secret with which proxies verify a task's certificate.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::RootCertStore;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+use super::secrets::secret_data;
+use crate::model::Blob;
+
+/// The secret's certificates in PEM. Nothing else in it, such as a key, reaches the proxies.
+pub(crate) fn roots_from_secret(secret: &Blob) -> Result<String, String> {
+    certificates(secret_data(secret)?).ok_or_else(|| {
+        format!("secret {} is not a valid CA: it needs X.509 certificates in PEM, encoded as UTF-8", secret.name())
+    })
+}
+
+fn certificates(data: &[u8]) -> Option<String> {
+    let mut pem = String::new();
+    for certificate in CertificateDer::pem_slice_iter(data.strip_prefix("\u{feff}".as_bytes()).unwrap_or(data)) {
+        let certificate = certificate.ok()?;
+        pem.extend(["-----BEGIN CERTIFICATE-----\n", &STANDARD.encode(&certificate), "\n-----END CERTIFICATE-----\n"]);
+        RootCertStore::empty().add(certificate).ok()?;
+    }
+    (!pem.is_empty()).then_some(pem)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_certificates_leave_a_ca_secret() {
+        let pair = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let (certificate, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
+        let roots = certificates(format!("\u{feff}{certificate}{key}").replace('\n', "\r\n").as_bytes()).unwrap();
+        assert_eq!(roots.replace('\n', ""), certificate.replace('\n', ""));
+        assert_eq!(certificates(key.as_bytes()), None);
+        assert_eq!(certificates(key.replace("PRIVATE KEY", "CERTIFICATE").as_bytes()), None);
+    }
+}

@@ -1,0 +1,32 @@
+//! Middlewares that refuse addresses and hosts.
+
+use http::StatusCode;
+use http::header::HOST;
+use skep_routes::{AllowList, contains_address};
+
+use super::{Answer, Call, source};
+use crate::refusal::Refusal;
+
+/// The status is Traefik's.
+const BAD_HOST: Refusal = Refusal(StatusCode::INTERNAL_SERVER_ERROR, "This host is not allowed.\n");
+
+pub(super) fn check_address(list: &AllowList, call: &Call<'_>) -> Answer {
+    let exchange = call.exchange;
+    // Without a strategy, Traefik checks the peer even if that is a trusted front.
+    let is_router = exchange.route.as_ref().is_some_and(|route| route.matcher.priority.is_some());
+    let default = if is_router { exchange.connection.client } else { exchange.origin.client };
+    let text = match source::address(&list.strategy, default, call) {
+        Some(address) if contains_address(&list.networks, address) => return None,
+        Some(_) => "Your address is not allowed.\n",
+        None => "No trusted front has named your address.\n",
+    };
+    Some(Refusal(StatusCode::from_u16(list.status).unwrap_or(StatusCode::FORBIDDEN), text).into())
+}
+
+pub(super) fn check_host(hosts: &[String], headers: &[String], call: &Call<'_>) -> Answer {
+    let request = &call.head.headers;
+    let host = headers.iter().filter_map(|name| request.get(name)).chain(request.get(HOST)).find(|it| !it.is_empty());
+    let is_allowed =
+        host.is_some_and(|host| hosts.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(host.as_bytes())));
+    (!is_allowed).then(|| BAD_HOST.into())
+}

@@ -1,0 +1,159 @@
+//! Holds whole bodies in memory.
+//!
+//! **Invariant:** memory counts against the proxy's limit from before its allocation until its last byte has been sent on.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, EXPECT};
+use http::{Response, StatusCode};
+use http_body_util::BodyExt;
+use hyper::body::Body;
+use tokio::time::{Instant, timeout_at};
+
+use super::Call;
+use super::read_ahead::ReadAhead;
+use crate::body::{RequestBody, ResponseBody};
+use crate::exchange::Exchange;
+use crate::refusal::Refusal;
+use crate::upstream::is_grpc;
+
+/// What a client has to send within each `Limits::buffer_progress`.
+const PROGRESS_BYTES: usize = 64 << 10;
+
+const NO_MEMORY: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "The proxy's buffers are full. Try again later.\n");
+const TOO_SLOW: Refusal = Refusal(StatusCode::REQUEST_TIMEOUT, "The request's body arrives too slowly.\n");
+const INCOMPLETE: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete.\n");
+/// The status is Traefik's.
+pub(super) const RESPONSE_TOO_LARGE: Refusal =
+    Refusal(StatusCode::INTERNAL_SERVER_ERROR, "The service's response is too large.\n");
+
+/// The bytes that all buffers of a proxy have reserved.
+#[derive(Clone, Default)]
+pub(crate) struct BufferMemory(Arc<AtomicUsize>);
+
+struct Buffer {
+    data: Vec<u8>,
+    reserved: usize,
+    memory: BufferMemory,
+    body_limit: usize,
+    memory_limit: usize,
+}
+
+impl Buffer {
+    fn new(exchange: &Exchange, limit: u64) -> Self {
+        let state = &exchange.connection.state;
+        Self {
+            data: Vec::new(),
+            reserved: 0,
+            memory: state.buffers.clone(),
+            body_limit: limit.min(state.limits.buffered_body as u64) as usize,
+            memory_limit: state.limits.buffered_total,
+        }
+    }
+
+    /// Fails if all buffers together would then exceed `ceiling`.
+    fn grow(&mut self, capacity: usize, ceiling: usize) -> Result<(), Refusal> {
+        let added = capacity - self.reserved;
+        let reserve = |used: usize| used.checked_add(added).filter(|used| *used <= ceiling);
+        self.memory.0.fetch_update(Relaxed, Relaxed, reserve).map_err(|_| NO_MEMORY)?;
+        self.reserved = capacity;
+        self.data.try_reserve_exact(capacity - self.data.len()).map_err(|_| NO_MEMORY)
+    }
+
+    fn append(&mut self, data: &[u8], too_large: Refusal) -> Result<(), Refusal> {
+        let length = self.data.len() + data.len();
+        if length > self.body_limit {
+            return Err(too_large);
+        }
+        if length > self.reserved {
+            self.grow(length.max(self.reserved + self.reserved / 4).min(self.body_limit), self.memory_limit)?;
+        }
+        self.data.extend_from_slice(data);
+        Ok(())
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        self.memory.0.fetch_sub(self.reserved, Relaxed);
+    }
+}
+
+/// Ensures that the request has a known length. One that has it already is streamed if it does not fit.
+pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
+    // A gRPC stream may not end before its response has started.
+    if call.body.try_clone().is_some() || is_grpc(&call.head.headers) {
+        return Ok(());
+    }
+    let mut buffer = Buffer::new(call.exchange, u64::MAX);
+    // Announcing a length costs a client nothing, so half of the memory stays for the bodies that cannot be streamed.
+    if let Some(length) = call.body.size_hint().exact()
+        && (length > buffer.body_limit as u64 || buffer.grow(length as usize, buffer.memory_limit / 2).is_err())
+    {
+        return Ok(());
+    }
+    read_request(call, buffer, Refusal::TOO_LARGE).await.map(drop)
+}
+
+/// Buffers the request's body, and returns a second handle to it.
+pub(super) async fn copy_request(call: &mut Call<'_>, limit: u64, too_large: Refusal) -> Result<RequestBody, Refusal> {
+    let buffer = Buffer::new(call.exchange, limit);
+    if call.body.size_hint().lower() > buffer.body_limit as u64 {
+        return Err(too_large);
+    }
+    match call.body.try_clone() {
+        Some(copy) => Ok(copy),
+        None => read_request(call, buffer, too_large).await.map(RequestBody::buffered),
+    }
+}
+
+async fn read_request(call: &mut Call<'_>, mut buffer: Buffer, too_large: Refusal) -> Result<Bytes, Refusal> {
+    let interval = call.exchange.connection.state.limits.buffer_progress;
+    let (mut deadline, mut due) = (Instant::now() + interval, PROGRESS_BYTES);
+    while let Some(frame) = timeout_at(deadline, call.body.frame()).await.map_err(|_| TOO_SLOW)? {
+        let frame = frame.map_err(|_| call.exchange.progress().upload_error.unwrap_or(INCOMPLETE))?;
+        buffer.append(frame.data_ref().map_or(&[], |data| data), too_large)?;
+        if buffer.data.len() >= due {
+            (deadline, due) = (Instant::now() + interval, buffer.data.len() + PROGRESS_BYTES);
+        }
+    }
+    let data = Bytes::from_owner(buffer);
+    call.head.headers.remove(EXPECT);
+    call.head.headers.insert(CONTENT_LENGTH, data.len().into());
+    call.body = RequestBody::buffered(data.clone());
+    Ok(data)
+}
+
+/// Refuses a larger response before the client has any of it. Only one of unknown length has to be buffered for that.
+pub(super) async fn limit_response(
+    response: Response<ResponseBody>,
+    limit: u64,
+    too_large: Refusal,
+    exchange: &Arc<Exchange>,
+) -> Result<Response<ResponseBody>, Refusal> {
+    let body = response.body();
+    if body.is_end_stream() || matches!(body, ResponseBody::Own(_)) || response.status().is_informational() {
+        return Ok(response);
+    }
+    if let Some(length) = body.size_hint().exact() {
+        return if length > limit { Err(too_large) } else { Ok(response) };
+    }
+    let (head, mut body) = response.into_parts();
+    let (mut buffer, mut trailers) = (Buffer::new(exchange, limit), None);
+    while let Some(frame) = body.frame().await {
+        match frame.map_err(|_| Refusal::NO_RESPONSE)?.into_data() {
+            Ok(data) => buffer.append(&data, too_large)?,
+            Err(frame) => trailers = frame.into_trailers().ok(),
+        }
+    }
+    let body = ReadAhead { data: Bytes::from_owner(buffer), trailers, rest: None, exchange: exchange.clone() };
+    Ok(Response::from_parts(head, body.into()))
+}

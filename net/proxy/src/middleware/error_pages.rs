@@ -1,0 +1,107 @@
+//! Replaces an error response with a page from a service. Without that page, the client gets the original response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::{HeaderMap, Request, Response, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::time::timeout;
+
+use super::{Call, CompileError};
+use crate::body::ResponseBody;
+use crate::exchange::Exchange;
+use crate::forward::forward;
+use crate::headers::{is_forwarding_header, remove_where};
+use crate::request::path_and_query;
+use crate::upstream::{Destination, Upstreams};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+
+pub(crate) struct ErrorPages {
+    options: skep_routes::ErrorPages,
+    destination: Option<Destination>,
+}
+
+/// What the request for a page takes from the client's.
+pub(crate) struct PageRequest {
+    headers: HeaderMap,
+    url: String,
+}
+
+impl ErrorPages {
+    pub(super) fn new(options: &skep_routes::ErrorPages, upstreams: &mut Upstreams) -> Result<Self, CompileError> {
+        let destination = options.target.as_ref().map(|target| upstreams.service(target)).transpose()?;
+        Ok(Self { options: options.clone(), destination })
+    }
+
+    pub(super) fn prepare(call: &Call<'_>) -> PageRequest {
+        let (scheme, host) = (call.exchange.origin.scheme.as_str(), call.host.header.to_str().unwrap_or_default());
+        let url = format!("{scheme}://{host}{}", path_and_query(&call.head.uri));
+        PageRequest { headers: call.head.headers.clone(), url }
+    }
+
+    pub(super) async fn apply(
+        &self,
+        request: PageRequest,
+        response: Response<ResponseBody>,
+        exchange: &Arc<Exchange>,
+    ) -> Response<ResponseBody> {
+        let status = response.status().as_u16();
+        if !self.options.statuses.iter().any(|range| range.contains(&status)) {
+            return response;
+        }
+        // The error may be the idle timeout.
+        exchange.record_transfer(0, 0);
+        // The log names the task that has failed, not the one with the page.
+        let task = exchange.progress().task.take();
+        let error = exchange.progress().error.take();
+        let page = Box::pin(self.fetch(request, status, exchange)).await;
+        let failure = page.as_ref().err().map(|reason| format!("no error page: {reason}"));
+        let mut progress = exchange.progress();
+        (progress.task, progress.error) = (task, error.into_iter().chain(failure).reduce(|a, b| format!("{a}; {b}")));
+        drop(progress);
+        let Ok(mut page) = page else { return response };
+        // These belong to the status. A browser asks for no password without the first.
+        for name in [WWW_AUTHENTICATE, RETRY_AFTER, ALLOW] {
+            for value in response.headers().get_all(&name) {
+                page.headers_mut().append(&name, value.clone());
+            }
+        }
+        page
+    }
+
+    async fn fetch(
+        &self,
+        PageRequest { mut headers, url }: PageRequest,
+        original: u16,
+        exchange: &Arc<Exchange>,
+    ) -> Result<Response<ResponseBody>, CompileError> {
+        let destination = self.destination.as_ref().ok_or("its service does not exist")?;
+        let rewrite = self.options.rewrites.iter().find(|(range, _)| range.contains(&original));
+        let status = StatusCode::from_u16(rewrite.map_or(original, |(_, status)| *status))?;
+        let path = (self.options.path.replace("{status}", status.as_str()))
+            .replace("{originalStatus}", &original.to_string())
+            .replace("{url}", &utf8_percent_encode(&url, ESCAPED).to_string());
+        remove_where(&mut headers, |name| !self.passes_header(name));
+        let mut request = Request::default();
+        (*request.uri_mut(), *request.headers_mut()) = (path.parse()?, headers);
+        let sent = timeout(TIMEOUT, forward(request, destination, None, exchange)).await;
+        let mut page = sent.map_err(|_| "its service did not answer in time")?.map_err(|it| it.1.trim_end())?;
+        if page.status().is_informational() {
+            return Err("its service has switched protocols".into());
+        }
+        *page.status_mut() = status;
+        Ok(page)
+    }
+
+    fn passes_header(&self, name: &str) -> bool {
+        // With these, the service would wait for a body, or send only a part of the page.
+        if matches!(name, "content-length" | "expect" | "range") || name.starts_with("if-") {
+            return false;
+        }
+        let is_listed = |names: &Vec<String>| names.iter().any(|other| other.eq_ignore_ascii_case(name));
+        name == "host" || is_forwarding_header(name) || self.options.request_headers.as_ref().is_none_or(is_listed)
+    }
+}

@@ -1,0 +1,125 @@
+//! TLS from the proxy to a task.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use skep_routes::TaskTls;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::middleware::CompileError;
+
+#[derive(Clone)]
+pub(crate) struct TaskConnector {
+    pub http1: TlsConnector,
+    http2: TlsConnector,
+    pub name: ServerName<'static>,
+}
+
+impl TaskConnector {
+    pub(crate) fn new(tls: &TaskTls) -> Result<Self, CompileError> {
+        let provider = ring::default_provider();
+        let trust = (!tls.skip_verify).then(|| Trust::new(&tls.roots_pem)).transpose()?;
+        let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms };
+        let config = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_no_client_auth();
+        let offering = |protocol: &[u8]| {
+            let mut config = config.clone();
+            config.alpn_protocols = vec![protocol.to_vec()];
+            TlsConnector::from(Arc::new(config))
+        };
+        // An address is not sent as a server name.
+        let name = if tls.server_name.is_empty() && tls.skip_verify { "0.0.0.0" } else { &tls.server_name };
+        Ok(Self { http1: offering(b"http/1.1"), http2: offering(b"h2"), name: name.to_owned().try_into()? })
+    }
+
+    pub(crate) async fn connect(&self, stream: TcpStream, is_http2: bool) -> io::Result<TlsStream<TcpStream>> {
+        let connector = if is_http2 { &self.http2 } else { &self.http1 };
+        connector.connect(self.name.clone(), stream).await
+    }
+}
+
+#[derive(Debug)]
+struct Trust {
+    certificates: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+}
+
+impl Trust {
+    fn new(pem: &str) -> Result<Self, CompileError> {
+        let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?;
+        let mut roots = RootCertStore::empty();
+        certificates.iter().try_for_each(|certificate| roots.add(certificate.clone()))?;
+        if roots.is_empty() {
+            return Err("there is no CA certificate to verify the server with".into());
+        }
+        Ok(Self { certificates, roots })
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    /// With `None`, the certificate is not even parsed: many images generate one of X.509 version 1, which webpki refuses.
+    trust: Option<Trust>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if let Some(trust) = &self.trust {
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            // OpenSSL marks a self-signed certificate as a CA, which webpki refuses as a leaf.
+            if !trust.certificates.contains(leaf) {
+                verify_server_cert_signed_by_trust_anchor(&parsed, &trust.roots, chain, now, self.algorithms.all)?;
+            }
+            verify_server_name(&parsed, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.trust {
+            Some(_) => verify_tls12_signature(message, leaf, signature, &self.algorithms),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.trust {
+            Some(_) => verify_tls13_signature(message, leaf, signature, &self.algorithms),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,137 @@
+//! The options of error pages, client identification, compression and TLS to tasks.
+
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Result, bail};
+use crate::{Middleware, Route, Target};
+
+/// The size of the largest body that a proxy holds in memory.
+pub const BUFFERED_BODY_BYTES: usize = 64 << 20;
+
+/// TLS from the proxy to a task or an authentication server. The default trusts no certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TaskTls {
+    /// The name that the proxy sends, and requires in the certificate. It may be empty with `skip_verify`.
+    pub server_name: String,
+    /// The name of the secret from which the leader fills in `roots_pem`.
+    pub ca_secret: Option<String>,
+    /// The certificates to trust.
+    pub roots_pem: String,
+    /// Any certificate is accepted.
+    pub skip_verify: bool,
+}
+
+/// Replaces error responses with pages from a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ErrorPages {
+    /// The statuses whose responses are replaced.
+    pub statuses: Vec<RangeInclusive<u16>>,
+    /// The status that the client gets instead of the original one.
+    pub rewrites: Vec<(RangeInclusive<u16>, u16)>,
+    /// The service as the user named it.
+    pub server: PageServer,
+    /// Its tasks; `None` if it does not exist, which leaves responses unchanged.
+    pub target: Option<Target>,
+    /// The page's path and query, with the placeholders `{status}`, `{originalStatus}` and `{url}`.
+    pub path: String,
+    /// The client's headers that the service receives; `None` for all.
+    pub request_headers: Option<Vec<String>>,
+}
+
+/// The name of a service with error pages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageServer {
+    /// A reference to a Traefik service.
+    TraefikService(String),
+    /// `http://SERVICE[:PORT]`.
+    Url(String),
+}
+
+/// Which address stands for the client. By default, a router's allow list checks the peer, and a limit the real client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct IpStrategy {
+    /// Unless 0, the entry of a trusted front's `X-Forwarded-For` at this position from the right.
+    pub depth: usize,
+    /// Otherwise, unless empty, its rightmost entry outside these networks.
+    pub excluded: Vec<IpNet>,
+    /// An IPv6 address is cut to this many bits.
+    pub ipv6_subnet: Option<u8>,
+}
+
+/// What the requests that share a limit have in common.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RequestSource {
+    /// The client's address.
+    Address(IpStrategy),
+    /// The value of this header.
+    Header(String),
+    /// The host name.
+    Host,
+}
+
+impl Default for RequestSource {
+    fn default() -> Self {
+        Self::Address(IpStrategy::default())
+    }
+}
+
+/// An allow list with options.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AllowList {
+    /// The networks of the allowed clients.
+    pub networks: Vec<IpNet>,
+    /// The address that is checked. A request without it is refused.
+    pub strategy: IpStrategy,
+    /// The status of a refusal.
+    pub status: u16,
+}
+
+/// Which responses are compressed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Compression {
+    /// Media types in lower case; empty for all text.
+    pub included_types: Vec<String>,
+    /// Media types in lower case that are left as they are.
+    pub excluded_types: Vec<String>,
+    /// The size of the smallest body; `None` for the proxy's default.
+    pub min_bytes: Option<u64>,
+    /// Also for clients that send no `Accept-Encoding`.
+    pub by_default: bool,
+}
+
+impl Route {
+    /// The services to which its middlewares send requests, each with the name of its route option.
+    pub fn helper_targets(&self) -> impl Iterator<Item = (&'static str, &Target)> {
+        self.middlewares.iter().filter_map(|middleware| match middleware {
+            Middleware::ForwardAuth(auth) => Some(("forward-auth", auth.target.as_ref()?)),
+            Middleware::ErrorPages(pages) => Some(("error-page", pages.target.as_ref()?)),
+            _ => None,
+        })
+    }
+}
+
+/// The status of a final response.
+pub(crate) fn status(text: &str) -> Result<u16> {
+    match text.trim().parse() {
+        Ok(status @ 200..=999) => Ok(status),
+        _ => bail!("{text:?} is not a status from 200 to 999"),
+    }
+}
+
+/// `404` or `500-599`.
+pub(crate) fn status_range(text: &str) -> Result<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = status(first)?..=status(last)?;
+    if range.is_empty() {
+        bail!("the range {text:?} is empty: write the lower status first");
+    }
+    Ok(range)
+}

@@ -1,0 +1,54 @@
+//! Traefik's middlewares that depend on a response's status or body.
+
+use crate::error::Result;
+use crate::options::{status, status_range};
+use crate::traefik::labels::{Labels, list, reference};
+use crate::{Compression, ErrorPages, Middleware, PageServer, values};
+
+pub(super) fn errors(options: &mut Labels) -> Result<Middleware> {
+    let labels = options.subtree("statusrewrites");
+    let rewrites = labels.values.iter().map(|(from, to)| {
+        status_range(from).and_then(|range| Ok((range, status(to)?))).map_err(|error| labels.error(from, error))
+    });
+    let query = options.optional("query", values::url_text)?.unwrap_or_default();
+    // An empty list passes no header on.
+    let has_header_list = options.values.keys().any(|key| key.starts_with("errorrequestheaders"));
+    Ok(Middleware::ErrorPages(ErrorPages {
+        statuses: options.required("status", |text| list(text, status_range))?,
+        rewrites: rewrites.collect::<Result<_>>()?,
+        server: PageServer::TraefikService(options.required("service", reference)?),
+        target: None,
+        path: format!("/{}", query.strip_prefix('/').unwrap_or(&query)),
+        request_headers: has_header_list.then_some(options.list("errorrequestheaders", values::header_name)?),
+    }))
+}
+
+pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
+    let is_enabled = options.optional("", values::boolean)?.unwrap_or(true);
+    let name = |text: &str| Ok(text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
+    let (encodings, default) = (options.list("encodings", name)?, options.list("defaultencoding", name)?);
+    for (key, names) in [("encodings", &encodings), ("defaultencoding", &default)] {
+        if names.iter().any(|name| name != "gzip") {
+            options.warn(key, "the proxy compresses only with gzip");
+        }
+    }
+    let compression = Compression {
+        included_types: options.list("includedcontenttypes", name)?,
+        excluded_types: options.list("excludedcontenttypes", name)?,
+        min_bytes: options.optional("minresponsebodybytes", values::number)?.filter(|bytes| *bytes > 0),
+        by_default: default == ["gzip"],
+    };
+    let allows_gzip = encodings.is_empty() || encodings.iter().any(|name| name == "gzip");
+    let middleware = if compression == Compression::default() {
+        Middleware::Compress
+    } else {
+        Middleware::CompressWith(compression)
+    };
+    Ok((is_enabled && allows_gzip).then_some(middleware))
+}
+
+pub(super) fn content_type(options: &mut Labels) -> Result<Option<Middleware>> {
+    let is_enabled = options.is_enabled()?;
+    let detects = options.optional("autodetect", values::boolean)?.unwrap_or(true);
+    Ok((is_enabled && detects).then_some(Middleware::DetectContentType))
+}

@@ -1,0 +1,97 @@
+//! The JSON of a service's routes, which proxies of two releases read during an upgrade.
+//!
+//! Release 0.2.0 accepted some of Traefik's options without applying them, and refuses a route with a field that it does not know. So
+//! that it keeps serving such routers, `routes` lacks those options, and later releases read `full_routes`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::ServiceRoutes;
+use crate::{ForwardAuth, Headers, IpStrategy, Matcher, Middleware, Route};
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WireRoutes {
+    service_id: String,
+    service_name: String,
+    routes: Vec<Route>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    full_routes: Option<Vec<Route>>,
+}
+
+impl From<ServiceRoutes> for WireRoutes {
+    fn from(ServiceRoutes { service_id, service_name, routes: full }: ServiceRoutes) -> Self {
+        let routes: Vec<Route> = full.iter().map(Route::for_release_0_2).collect();
+        Self { service_id, service_name, full_routes: (full != routes).then_some(full), routes }
+    }
+}
+
+impl From<WireRoutes> for ServiceRoutes {
+    fn from(WireRoutes { service_id, service_name, routes, full_routes }: WireRoutes) -> Self {
+        Self { service_id, service_name, routes: full_routes.unwrap_or(routes) }
+    }
+}
+
+impl Route {
+    /// The route as a proxy of 0.2.0 receives it. An option that 0.2.0 refused stays, so that proxy answers 503.
+    fn for_release_0_2(&self) -> Self {
+        let mut route = self.clone();
+        if route.matcher.priority.is_some() {
+            route.middlewares = route.middlewares.into_iter().filter_map(without_ignored_options).collect();
+        }
+        route
+    }
+
+    /// Whether a proxy of 0.2.0 answers 503, because it does not know one of the route's options.
+    pub fn is_refused_by_release_0_2(&self) -> bool {
+        let route = self.for_release_0_2();
+        let Route { matcher, tls, target, middlewares, sticky, idle_timeout_seconds, error, .. } = route.clone();
+        let Matcher { host, path, schemes, clients, priority, .. } = matcher;
+        let known = Route {
+            matcher: Matcher { host, path, schemes, clients, priority, ..Matcher::default() },
+            target: target.filter(|target| target.tls.is_none()),
+            middlewares: middlewares.into_iter().filter(is_in_release_0_2).collect(),
+            tls,
+            sticky,
+            idle_timeout_seconds,
+            error,
+            ..Route::default()
+        };
+        known != route
+    }
+}
+
+fn is_in_release_0_2(middleware: &Middleware) -> bool {
+    match middleware {
+        Middleware::ForwardAuth(auth) => {
+            let ForwardAuth { url, target, request_headers, response_headers, .. } = auth.clone();
+            *auth == ForwardAuth { url, target, request_headers, response_headers, ..ForwardAuth::default() }
+        }
+        Middleware::Cors(cors) => cors.origin_regexes.is_empty(),
+        Middleware::Allow(_)
+        | Middleware::RateLimit(_)
+        | Middleware::MaxBody(_)
+        | Middleware::BasicAuth(_)
+        | Middleware::Redirect { .. }
+        | Middleware::StripPrefix(_)
+        | Middleware::AddPrefix(_)
+        | Middleware::ReplacePath(_)
+        | Middleware::Headers(_)
+        | Middleware::Compress => true,
+        _ => false,
+    }
+}
+
+fn without_ignored_options(middleware: Middleware) -> Option<Middleware> {
+    Some(match middleware {
+        Middleware::Buffer { max_response_bytes: None } => return None,
+        Middleware::CompressWith(_) => Middleware::Compress,
+        Middleware::AllowList(list) if list.strategy == IpStrategy::default() => Middleware::Allow(list.networks),
+        Middleware::HttpsHeaders { response, .. } => Middleware::Headers(Headers { request: Vec::new(), response }),
+        Middleware::ForwardAuth(auth) => Middleware::ForwardAuth(ForwardAuth {
+            trust_front: false,
+            resolve_location: false,
+            max_response_bytes: None,
+            ..auth
+        }),
+        other => other,
+    })
+}
