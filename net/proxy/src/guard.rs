@@ -19,7 +19,7 @@ pub(crate) struct Guard {
 }
 
 /// How a path differs from one that a route matches.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
     /// At most in case and escapes.
     Spelling,
@@ -62,7 +62,8 @@ impl Guard {
             PathMatch::Prefix(text) => text.ends_with('/'),
             PathMatch::Exact(_) | PathMatch::Regex(_) => true,
         };
-        let applies_to_folded_paths = minds_final_slash || path != matcher.path || host_regex.is_some();
+        let applies_to_folded_paths =
+            minds_final_slash || path != matcher.path || host_regex.is_some() || !matcher.conditions.is_empty();
         Ok(Self { path, path_regexes, host_regex, applies_to_folded_paths })
     }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use http::request::Parts;
 use regex::Regex;
 use skep_routes::{
     HostMatch, Matcher, PathMatch, Precedence, Protection, Route, Schemes, StickyCookie, compile_regex,
@@ -11,10 +12,15 @@ use skep_routes::{
 };
 
 use crate::Scheme;
+use crate::condition::Conditions;
 use crate::guard::{Difference, Guard};
 use crate::metrics::RouteMetrics;
 use crate::middleware::{CompileError, Step};
 use crate::upstream::{Destination, Upstreams};
+
+/// Marks a request whose `Host` becomes the address of its task, with this port.
+#[derive(Clone, Copy)]
+pub(crate) struct TaskAsHost(pub u16);
 
 /// A route in the form that requests use.
 pub(crate) struct CompiledRoute {
@@ -22,13 +28,17 @@ pub(crate) struct CompiledRoute {
     pub precedence: Precedence,
     host_regex: Option<Regex>,
     path_regex: Option<Regex>,
+    pub conditions: Conditions,
     pub protection: Protection,
     /// For a route that does not serve every request of its host and path.
     pub guard: Option<Guard>,
     /// A router of Traefik for HTTP only, which may rely on a redirect in Traefik's own configuration.
     pub is_http_router: bool,
+    /// A middleware redirects every HTTP request.
+    pub redirects_to_https: bool,
+    pub task_as_host: bool,
     /// The service and its port.
-    target: Option<(String, u16)>,
+    pub target: Option<(String, u16)>,
     /// Only for a tombstone.
     expires_at: Option<Instant>,
     /// Its middlewares, or why it cannot be served.
@@ -46,6 +56,8 @@ impl CompiledRoute {
         metrics: Arc<Mutex<RouteMetrics>>,
         upstreams: &mut Upstreams,
     ) -> Result<Self, CompileError> {
+        let destination = route.target.as_ref().map(|target| upstreams.service(target)).transpose();
+        let error = route.error.clone().or_else(|| destination.as_ref().err().map(ToString::to_string));
         let compile = |middleware| Step::new(middleware, upstreams).map_err(|error| error.to_string());
         let mut compiled = Self {
             matcher: route.matcher.clone(),
@@ -58,6 +70,9 @@ impl CompiledRoute {
                 PathMatch::Regex(text) => Some(compile_regex(text)?),
                 _ => None,
             },
+            conditions: Conditions::new(&route.matcher.conditions)?,
+            redirects_to_https: route.redirects_to_https(),
+            task_as_host: route.task_as_host,
             protection: route.protection(),
             guard: None,
             is_http_router: route.matcher.priority.is_some()
@@ -66,8 +81,8 @@ impl CompiledRoute {
                 && !route.redirects_to_https(),
             target: route.target.as_ref().map(|target| (target.service_id.clone(), target.port)),
             expires_at: None,
-            steps: route.error.clone().map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
-            destination: route.target.as_ref().map(|target| upstreams.service(target)),
+            steps: error.map_or_else(|| route.middlewares.iter().map(compile).collect(), Err),
+            destination: destination.ok().flatten(),
             sticky: route.sticky.clone(),
             idle_timeout: route.idle_timeout_seconds.map(|seconds| Duration::from_secs(seconds.into())),
             metrics,
@@ -86,6 +101,9 @@ impl CompiledRoute {
             precedence: self.precedence,
             host_regex: self.host_regex.clone(),
             path_regex: self.path_regex.clone(),
+            conditions: self.conditions.clone(),
+            redirects_to_https: false,
+            task_as_host: false,
             protection: self.protection.clone(),
             guard: self.guard.clone(),
             is_http_router: false,
@@ -117,12 +135,12 @@ impl CompiledRoute {
     }
 
     pub(crate) fn restricts_access(&self) -> bool {
-        self.may_refuse() || !self.matcher.clients.is_empty()
+        self.may_refuse() || !self.matcher.clients.is_empty() || self.conditions.select_clients()
     }
 
     /// Its rate and body limits.
     pub(crate) fn limits(&self) -> impl Iterator<Item = &Step> {
-        self.steps.iter().flatten().filter(|step| matches!(step, Step::RateLimit(_) | Step::MaxBody(_)))
+        self.steps.iter().flatten().filter(|step| step.is_limit())
     }
 
     /// Whether it keeps out every client that `other` does. The protection of a broken route is unknown.
@@ -156,13 +174,18 @@ impl CompiledRoute {
             PathMatch::Exact(_) => rest.is_empty(),
             _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(lookup.path)),
         };
-        is_path && self.matches_connection(lookup) && self.matches_host(lookup.host)
+        is_path
+            && self.matches_connection(lookup)
+            && self.matches_host(lookup.host)
+            && self.conditions.match_location(lookup)
     }
 
-    pub(crate) fn matches_connection(&self, Lookup { scheme, client, .. }: Lookup<'_>) -> bool {
+    /// Checks everything but the host and the path.
+    pub(crate) fn matches_connection(&self, Lookup { scheme, client, head, .. }: Lookup<'_>) -> bool {
         // A route with `tls=off` keeps its paths from other routes over HTTPS too. Traefik's routers do not.
         (scheme == Scheme::Http || self.serves(scheme) || self.matcher.priority.is_none())
             && (self.matcher.clients.is_empty() || contains_address(&self.matcher.clients, client))
+            && self.conditions.match_head(head)
     }
 
     fn matches_host(&self, host: &str) -> bool {
@@ -172,7 +195,8 @@ impl CompiledRoute {
     /// `None` unless it has a guard, and a server could take the host and path for its own.
     pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
         let has_host = |guard: &&Guard| self.matches_host(lookup.host) || guard.matches_host_ignoring_case(lookup.host);
-        self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded)
+        let difference = self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded)?;
+        Some(difference.max(self.conditions.compare(lookup, folded)?))
     }
 }
 
@@ -183,4 +207,6 @@ pub(crate) struct Lookup<'a> {
     pub path: &'a str,
     pub scheme: Scheme,
     pub client: IpAddr,
+    /// For its method, headers and query.
+    pub head: &'a Parts,
 }

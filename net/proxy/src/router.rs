@@ -59,6 +59,13 @@ impl Router {
         Ok(selected)
     }
 
+    /// The best of the matching routes that serve this scheme, rather than redirect it.
+    pub(crate) fn find_served(&self, lookup: Lookup<'_>) -> Option<&Arc<CompiledRoute>> {
+        let candidates = self.routes.candidates(lookup.host, lookup.path);
+        let served = candidates.filter(|route| route.serves(lookup.scheme) && route.matches(lookup));
+        served.max_by_key(|route| (route.precedence, route.may_refuse()))
+    }
+
     /// Whether exactly this spelling of the path has this route.
     pub(crate) fn leads_to(&self, lookup: Lookup<'_>, route: &Arc<CompiledRoute>) -> bool {
         self.find(lookup).is_some_and(|other| Arc::ptr_eq(other, route))
@@ -82,13 +89,19 @@ impl Router {
             return Err(Refusal::BAD_PATH);
         }
         // An escape must not hide a character that a pattern excludes.
-        if matches!(&route.matcher.path, PathMatch::Regex(text) if lookup.path.contains('%') && !text.contains('%'))
+        if lookup.path.contains('%')
+            && route
+                .conditions
+                .paths()
+                .chain([&route.matcher.path])
+                .any(|it| matches!(it, PathMatch::Regex(text) if !text.contains('%')))
             && all_readings(lookup.path)?.iter().any(|reading| {
                 self.find(Lookup { path: &normalize_path(reading), ..lookup }).is_some_and(|it| !route.covers(it))
             })
         {
             return Err(Refusal::BAD_PATH);
         }
+        self.check_exclusions(lookup, route)?;
         let mut selected = Selected { route: route.clone(), needs_https: false, limited_by: Vec::new() };
         if !self.guarded.is_empty() {
             for reading in all_readings(lookup.path)? {
@@ -96,6 +109,21 @@ impl Router {
             }
         }
         Ok(selected)
+    }
+
+    /// Keeps `/ADMIN` from a route with ``!PathPrefix(`/admin`)``, unless `/admin` is served with no more protection.
+    fn check_exclusions(&self, lookup: Lookup<'_>, route: &CompiledRoute) -> Result<(), Refusal> {
+        if route.conditions.paths().next().is_none() || route.destination.is_none() {
+            return Ok(());
+        }
+        for reading in all_readings(lookup.path)? {
+            for path in route.conditions.excluded_spellings(&reading) {
+                if !self.find(Lookup { path: &path, ..lookup }).is_some_and(|other| route.covers(other)) {
+                    return Err(Refusal::BAD_PATH);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Refuses another spelling of a restricted path. If only a final slash differs, the restricted route takes the request, since
@@ -143,7 +171,7 @@ impl Router {
 
     /// Keeps an HTTP router from avoiding the restrictions and limits of an HTTPS route, or asking for its credentials in the clear.
     /// Their rules may overlap in any way, so this is decided for each request.
-    fn apply_https_routes(&self, lookup: Lookup<'_>, selected: &mut Selected) -> Result<(), Refusal> {
+    pub(crate) fn apply_https_routes(&self, lookup: Lookup<'_>, selected: &mut Selected) -> Result<(), Refusal> {
         let route = selected.route.clone();
         let secure = Lookup { scheme: Scheme::Https, ..lookup };
         let is_twin = |other: &CompiledRoute| other.serves(Scheme::Https) && route.shares_target_with(other);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::{Declaration, HostMatch, Matcher, PathMatch, Route, Schemes, Tls, values};
+use crate::{Declaration, HostMatch, Matcher, PathMatch, Route, Schemes, Tls};
 
 type Claim<'a> = (&'a Declaration, &'a Matcher);
 
@@ -46,7 +46,10 @@ impl<'a> Claims<'a> {
             if !overlap(held.schemes, matcher.schemes) {
                 continue;
             }
-            if prefix(held) == prefix(matcher) && held.clients == matcher.clients {
+            if prefix(held) == prefix(matcher)
+                && held.clients == matcher.clients
+                && held.conditions == matcher.conditions
+            {
                 return Err(duplicate(holder));
             }
             if shadows(held, matcher) || shadows(matcher, held) {
@@ -85,15 +88,14 @@ impl<'a> Claims<'a> {
         Err((holder, message))
     }
 
-    /// A host's certificate source: the one that a route names, else the secret of the wildcard above it, else the default.
-    pub(crate) fn source(&self, host: &HostMatch) -> Tls {
-        let explicit = |host: &HostMatch| self.sources.get(host).map(|(_, tls)| (*tls).clone());
-        let of_wildcard = || {
-            let HostMatch::Exact(name) = host else { return None };
-            explicit(&HostMatch::Wildcard(name.split_once('.')?.1.to_owned()))
-                .filter(|tls| matches!(tls, Tls::Secret(_)))
-        };
-        explicit(host).or_else(of_wildcard).unwrap_or_else(|| values::default_tls(host))
+    /// The certificate source that a route names for the host.
+    pub(crate) fn named_source(&self, host: &HostMatch) -> Option<&Tls> {
+        self.sources.get(host).map(|(_, tls)| *tls)
+    }
+
+    /// Whether a route has the same requests over HTTP.
+    pub(crate) fn has_http_twin(&self, matcher: &Matcher) -> bool {
+        self.matchers.contains_key(&Matcher { schemes: Schemes::Http, ..matcher.clone() })
     }
 }
 
@@ -119,5 +121,5 @@ fn shadows(wide: &Matcher, narrow: &Matcher) -> bool {
         (PathMatch::Segments(_), Some(rest)) => rest.is_empty() || rest.starts_with('/'),
         (_, rest) => rest.is_some(),
     };
-    covers && wide.clients.is_empty() && wide.precedence() > narrow.precedence()
+    covers && wide.clients.is_empty() && wide.conditions.is_empty() && wide.precedence() > narrow.precedence()
 }

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::{Error, Result, error};
-use crate::{Middleware, Route, RouteSpec, Schemes, StickyCookie, Target, traefik};
+use crate::{
+    Difference, FILE_PROVIDER, HostMatch, Middleware, Route, RouteSpec, Schemes, StickyCookie, Target, TraefikConfig,
+    traefik,
+};
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
@@ -39,6 +42,10 @@ pub struct Declaration {
     pub(crate) problems: Vec<(String, String)>,
     /// Labels of Traefik 1 restrict access, but newer routers supersede them.
     pub(crate) v1_restriction: Option<crate::traefik::SupersededFrontends>,
+    /// The `tls.domains` of its routers that have a resolver.
+    pub(crate) domains: Vec<HostMatch>,
+    /// Those that do not depend on other services.
+    pub(crate) differences: Vec<Difference>,
     errors: Vec<String>,
 }
 
@@ -46,10 +53,35 @@ pub struct Declaration {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeclaredRoute {
     pub(crate) route: Route,
-    /// It needs a certificate, but names no source.
-    pub(crate) default_tls: bool,
+    /// The router's name; `None` for skep's own routes.
+    pub(crate) router: Option<String>,
+    /// Why the router is refused, whatever other services define.
+    pub(crate) errors: Vec<Error>,
+    /// The router leads to a part of Traefik.
+    pub(crate) is_traefik_itself: bool,
+    /// Traefik may have required a client certificate, which applies to all paths of the host.
+    pub(crate) blocks_host: bool,
+    /// The router names neither entrypoints nor TLS, and Traefik's own configuration is unknown.
+    pub(crate) assumes_https: bool,
+    /// Unless the route names a source.
+    pub(crate) certificate: CertificateNeed,
+    /// The names to certify if the host is a pattern.
+    pub(crate) domains: Vec<HostMatch>,
+    pub(crate) entrypoint_middlewares: Vec<String>,
     pub(crate) middlewares: Vec<String>,
-    pub(crate) backend: Option<String>,
+    pub(crate) backend: Option<Backend>,
+    pub(crate) backend_name: Option<String>,
+}
+
+/// Which certificate a route needs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum CertificateNeed {
+    #[default]
+    None,
+    /// Any, but the route is no reason for an ACME order.
+    Private,
+    /// From the ACME server, if the name is public.
+    Public,
 }
 
 /// A named middleware of Traefik.
@@ -63,20 +95,35 @@ pub(crate) enum Definition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backend {
     pub(crate) target: Target,
+    /// The host of its server's URL, which names the target's service.
+    pub(crate) host: Option<String>,
     pub(crate) sticky: Option<StickyCookie>,
+    pub(crate) host_header: HostHeader,
+}
+
+/// The `Host` that a task receives.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum HostHeader {
+    Client,
+    /// The task's address.
+    Task,
+    Fixed(String),
 }
 
 impl Declaration {
     /// Reads the service's routes and, if asked to, Traefik's labels.
     pub fn parse(service: &ServiceInput<'_>, traefik_labels: bool) -> Self {
+        Self::parse_with(service, traefik_labels.then(TraefikConfig::default).as_ref())
+    }
+
+    /// Reads the service's routes and, with a configuration, Traefik's labels.
+    pub fn parse_with(service: &ServiceInput<'_>, traefik: Option<&TraefikConfig>) -> Self {
         let stack = service.labels.get(STACK_LABEL);
         let short_name = stack.and_then(|stack| service.name.strip_prefix(stack.as_str())?.strip_prefix('_'));
         let mut declaration = Self {
-            id: service.id.to_owned(),
-            name: service.name.to_owned(),
             stack: stack.cloned(),
             aliases: service.aliases.iter().copied().chain(short_name).map(str::to_ascii_lowercase).collect(),
-            ..Self::default()
+            ..Self::named(service.id, service.name)
         };
         let mut names = BTreeSet::new();
         for (index, text) in service.routes.iter().enumerate() {
@@ -88,15 +135,29 @@ impl Declaration {
                 Err(error) => declaration.add_invalid_route(index, text, error),
             }
         }
-        if traefik_labels {
-            traefik::read_labels(service, &mut declaration);
+        if let Some(config) = traefik {
+            traefik::read_labels(service, config, &mut declaration);
         }
-        // Of two routes that conflict the first is kept, and that must be the one that blocks.
-        declaration.routes.sort_by_key(|declared| declared.route.error.is_none());
+        declaration.sort_routes();
         declaration
     }
 
+    pub(crate) fn named(id: &str, name: &str) -> Self {
+        Self { id: id.to_owned(), name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Whether it stands for Traefik's files.
+    pub(crate) fn is_file(&self) -> bool {
+        self.id == FILE_PROVIDER
+    }
+
+    /// Of two routes that conflict the first is kept, and that must be the one that blocks.
+    pub(crate) fn sort_routes(&mut self) {
+        self.routes.sort_by_key(|declared| declared.route.error.is_none() && declared.errors.is_empty());
+    }
+
     /// Reasons to refuse the service's spec. If it is stored already, the routes concerned have an [`error`](Route::error).
+    /// Traefik's labels give no such reason: their problems are [`differences`](crate::Resolved::differences).
     pub fn errors(&self) -> &[String] {
         &self.errors
     }
@@ -110,7 +171,7 @@ impl Declaration {
             && self.errors.is_empty()
     }
 
-    pub(crate) fn refuse(&mut self, error: &Error) {
+    fn refuse(&mut self, error: &Error) {
         // Enough to act on, and they fit in one response.
         const ERRORS_MAX: usize = 16;
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error.0) {
@@ -122,7 +183,8 @@ impl Declaration {
     fn add_route(&mut self, text: &str) -> Result<String> {
         let spec: RouteSpec = text.parse()?;
         let route = spec.to_route(&self.id, &self.name)?;
-        self.routes.push(DeclaredRoute { route, default_tls: !spec.has("tls"), ..DeclaredRoute::default() });
+        let certificate = if spec.has("tls") { CertificateNeed::None } else { CertificateNeed::Public };
+        self.routes.push(DeclaredRoute { route, certificate, ..DeclaredRoute::default() });
         Ok(spec.name())
     }
 

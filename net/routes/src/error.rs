@@ -14,6 +14,13 @@ impl Error {
     pub(crate) fn context(self, place: impl Display) -> Self {
         Self(format!("{place}: {self}"))
     }
+
+    /// The distinct messages in one line; `None` without errors.
+    pub(crate) fn join(errors: &[Self]) -> Option<String> {
+        let mut seen = std::collections::HashSet::new();
+        let messages = Vec::from_iter(errors.iter().map(|error| error.0.as_str()).filter(|text| seen.insert(*text)));
+        (!messages.is_empty()).then(|| messages.join("; "))
+    }
 }
 
 /// Formats an [`Error`].

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::declaration::{Backend, DeclaredRoute, Definition};
-use crate::error::{Result, bail, error};
-use crate::{Declaration, Middleware, Protocol, Route, Target, values};
+use crate::declaration::{Backend, DeclaredRoute, Definition, HostHeader};
+use crate::error::{Error, Result, bail, error};
+use crate::{Declaration, Headers, Middleware, PageServer, Protocol, Route, Target, TaskTls, values};
 
 /// For one route, chains included. It also ends a chain that contains itself.
 const MIDDLEWARES_MAX: usize = 64;
@@ -64,15 +64,28 @@ impl<'a, T: PartialEq> Names<'a, T> {
 }
 
 impl<T: PartialEq> Names<'_, Result<T>> {
-    /// A valid definition and its service. Those in `own` come first.
+    /// A valid definition and its service. Those of `from` come first. Labels and files never stand in for each other.
     fn require<'s>(
         &'s self,
         from: &'s Declaration,
-        own: &'s BTreeMap<String, Result<T>>,
-        name: &str,
+        file: &'s Declaration,
+        definitions: fn(&Declaration) -> &BTreeMap<String, Result<T>>,
+        reference: &str,
     ) -> Result<(&'s Declaration, &'s T)> {
+        let (name, provider) =
+            reference.split_once('@').unwrap_or((reference, if from.is_file() { "file" } else { "swarm" }));
+        if provider == "file" {
+            let Some(value) = definitions(file).get(name) else {
+                bail!(
+                    "no imported file defines the {} \"{}@file\": give its file to `skep route import`",
+                    self.kind,
+                    name.escape_debug()
+                );
+            };
+            return Ok((file, value.as_ref().map_err(Error::clone)?));
+        }
         let missing = || error!("no service defines the {} {name:?}: deploy the service with its labels", self.kind);
-        let (owner, value) = match own.get(name) {
+        let (owner, value) = match definitions(from).get(name).filter(|_| !from.is_file()) {
             Some(value) => (from, value),
             None => self.find(from, name)?.ok_or_else(missing)?,
         };
@@ -80,8 +93,17 @@ impl<T: PartialEq> Names<'_, Result<T>> {
     }
 }
 
+/// A route's middlewares so far.
+#[derive(Default)]
+struct Chain {
+    steps: Vec<Middleware>,
+    errors: Vec<Error>,
+    count: usize,
+}
+
 /// The names that all services define.
 pub(crate) struct Linker<'a> {
+    file: &'a Declaration,
     services: HashMap<String, &'a Declaration>,
     aliases: Names<'a, String>,
     middlewares: Names<'a, Result<Definition>>,
@@ -89,88 +111,128 @@ pub(crate) struct Linker<'a> {
 }
 
 impl<'a> Linker<'a> {
-    pub(crate) fn new(services: &[&'a Declaration]) -> Self {
+    pub(crate) fn new(services: &[&'a Declaration], file: &'a Declaration) -> Self {
         Self {
+            file,
             services: services.iter().map(|service| (service.name.to_ascii_lowercase(), *service)).collect(),
-            aliases: Names::new("forward-auth host", services, |service| {
-                service.aliases.iter().map(|alias| (alias, &service.id))
-            }),
+            aliases: Names::new("host", services, |service| service.aliases.iter().map(|alias| (alias, &service.id))),
             middlewares: Names::new("middleware", services, |service| &service.middlewares),
             backends: Names::new("Traefik service", services, |service| &service.backends),
         }
     }
 
-    /// The route with all its middlewares, or with an error and none. It keeps its target either way, since a service's tasks are
-    /// replaced when it loses its last port.
-    pub(crate) fn link(&self, service: &Declaration, declared: &DeclaredRoute) -> Route {
+    /// The route with all its middlewares, or with none and all its errors. It keeps its target either way, since a service's tasks
+    /// are replaced when it loses its last port.
+    pub(crate) fn link(&self, service: &Declaration, declared: &DeclaredRoute) -> (Route, Vec<Error>) {
         let mut route = Route { middlewares: Vec::new(), ..declared.route.clone() };
-        let linked = self.set_backend(service, declared, &mut route).and_then(|()| {
-            let mut steps = self.link_steps(service, &declared.route.middlewares)?;
-            steps.extend(self.expand(service, &declared.middlewares, &mut 0)?);
-            Ok(steps)
-        });
-        match linked {
-            _ if route.error.is_some() => {}
-            Ok(steps) => route.middlewares = steps,
-            Err(error) => route.error = Some(error.0),
+        let mut chain = Chain { errors: declared.errors.clone(), ..Chain::default() };
+        for name in &declared.entrypoint_middlewares {
+            // A service must not replace an entrypoint's middleware with its own of the same name.
+            let provider = if name.contains('@') || service.is_file() { "" } else { "@swarm" };
+            self.expand(self.file, &[format!("{name}{provider}")], &mut chain);
         }
-        route
+        self.add_steps(service, &declared.route.middlewares, &mut chain);
+        self.expand(service, &declared.middlewares, &mut chain);
+        match declared
+            .backend_name
+            .as_ref()
+            .map(|name| self.backend(service, name))
+            .or(declared.backend.clone().map(Ok))
+        {
+            Some(Ok(backend)) => {
+                (route.target, route.sticky) = (Some(backend.target), backend.sticky);
+                route.task_as_host = backend.host_header == HostHeader::Task;
+                if let HostHeader::Fixed(host) = backend.host_header {
+                    let request = vec![("host".to_owned(), host)];
+                    chain.steps.push(Middleware::Headers(Headers { request, ..Headers::default() }));
+                }
+            }
+            Some(Err(error)) => chain.errors.push(error),
+            None => {}
+        }
+        route.error = route.error.or_else(|| Error::join(&chain.errors));
+        if route.error.is_none() {
+            route.middlewares = chain.steps;
+        }
+        (route, chain.errors)
     }
 
-    fn set_backend(&self, service: &Declaration, declared: &DeclaredRoute, route: &mut Route) -> Result<()> {
-        if let Some(name) = &declared.backend {
-            let (_, backend) = self.backends.require(service, &service.backends, name)?;
-            route.target = Some(backend.target.clone());
-            route.sticky = backend.sticky.clone();
+    fn backend(&self, from: &Declaration, name: &str) -> Result<Backend> {
+        let (owner, backend) = self.backends.require(from, self.file, |it| &it.backends, name)?;
+        let mut backend = backend.clone();
+        if let Some(host) = &backend.host {
+            let Some(service) = self.service(owner, without_tasks(host))? else {
+                bail!(
+                    "the server {host} of the Traefik service {name:?} is not a swarm service: deploy it, or a service that \
+                     forwards to it"
+                );
+            };
+            backend.target.service_id.clone_from(&service.id);
+        }
+        Ok(backend)
+    }
+
+    fn expand(&self, from: &Declaration, names: &[String], chain: &mut Chain) {
+        for name in names {
+            chain.count += 1;
+            if chain.count > MIDDLEWARES_MAX {
+                chain.errors.push(error!(
+                    "the router has more than {MIDDLEWARES_MAX} middlewares: check for a chain that contains itself"
+                ));
+                return;
+            }
+            match self.middlewares.require(from, self.file, |it| &it.middlewares, name) {
+                Ok((owner, Definition::Steps(steps))) => self.add_steps(owner, steps, chain),
+                Ok((owner, Definition::Chain(names))) => self.expand(owner, names, chain),
+                Err(error) => chain.errors.push(error),
+            }
+        }
+    }
+
+    fn add_steps(&self, owner: &Declaration, steps: &[Middleware], chain: &mut Chain) {
+        for mut step in steps.iter().cloned() {
+            chain.errors.extend(self.link_step(owner, &mut step).err());
+            chain.steps.push(step);
+        }
+    }
+
+    fn link_step(&self, owner: &Declaration, step: &mut Middleware) -> Result<()> {
+        match step {
+            Middleware::ForwardAuth(auth) => auth.target = self.url_target(owner, &auth.url, auth.tls.as_ref())?,
+            Middleware::ErrorPages(pages) => {
+                pages.target = match &pages.server {
+                    PageServer::TraefikService(name) => Some(self.backend(owner, name)?.target),
+                    // A missing page does not stop the route. `route ls` reports it.
+                    PageServer::Url(url) => self.url_target(owner, url, None).ok().flatten(),
+                };
+            }
+            _ => {}
         }
         Ok(())
     }
 
-    fn expand(&self, from: &Declaration, names: &[String], count: &mut usize) -> Result<Vec<Middleware>> {
-        let mut steps = Vec::new();
-        for name in names {
-            *count += 1;
-            if *count > MIDDLEWARES_MAX {
-                bail!(
-                    "the router has more than {MIDDLEWARES_MAX} middlewares at {name:?}: check for a chain that contains itself"
-                );
-            }
-            steps.extend(match self.middlewares.require(from, &from.middlewares, name)? {
-                (owner, Definition::Steps(steps)) => self.link_steps(owner, steps)?,
-                (owner, Definition::Chain(names)) => self.expand(owner, names, count)?,
-            });
+    fn service(&self, from: &Declaration, name: &str) -> Result<Option<&Declaration>> {
+        match self.services.get(name) {
+            Some(service) => Ok(Some(*service)),
+            None => Ok(self.aliases.find(from, name)?.map(|(service, _)| service)),
         }
-        Ok(steps)
-    }
-
-    fn link_steps(&self, owner: &Declaration, steps: &[Middleware]) -> Result<Vec<Middleware>> {
-        let mut steps = steps.to_vec();
-        for step in &mut steps {
-            if let Middleware::ForwardAuth(auth) = step {
-                auth.target = self.auth_target(owner, &auth.url)?;
-            }
-        }
-        Ok(steps)
     }
 
     /// `None` for a server outside the swarm.
-    fn auth_target(&self, from: &Declaration, url: &str) -> Result<Option<Target>> {
+    fn url_target(&self, from: &Declaration, url: &str, tls: Option<&TaskTls>) -> Result<Option<Target>> {
         let url = values::url(url)?;
-        let name = url.host.strip_prefix("tasks.").filter(|name| !name.contains('.')).unwrap_or(&url.host);
+        let name = without_tasks(&url.host);
         // A service may have its public name as an alias. With https, the public name is meant.
         if values::is_address(name) || (url.is_https && name.contains('.')) {
             return Ok(None);
         }
-        let service = match self.services.get(name) {
-            Some(service) => Some(*service),
-            None => self.aliases.find(from, name)?.map(|(service, _)| service),
-        };
-        match service {
-            Some(_) if url.is_https => {
-                bail!("the proxy does not speak TLS to tasks: use http:// for the forward-auth service {name}")
+        match self.service(from, name)? {
+            Some(_) if url.is_https && tls.is_none() => {
+                bail!("the proxy cannot verify the TLS certificate of the forward-auth service {name}: use http://")
             }
             Some(service) => {
-                Ok(Some(Target { service_id: service.id.clone(), port: url.port, protocol: Protocol::Http }))
+                let tls = tls.filter(|_| url.is_https).cloned();
+                Ok(Some(Target { service_id: service.id.clone(), port: url.port, protocol: Protocol::Http, tls }))
             }
             None if name.contains('.') => Ok(None),
             None => bail!(
@@ -179,4 +241,9 @@ impl<'a> Linker<'a> {
             ),
         }
     }
+}
+
+/// `tasks.NAME` names the same service as `NAME`.
+fn without_tasks(host: &str) -> &str {
+    host.strip_prefix("tasks.").filter(|name| !name.contains('.')).unwrap_or(host)
 }

@@ -10,7 +10,7 @@ pub struct Precedence {
     priority: i64,
     host: u8,
     path: (u8, usize),
-    has_clients: bool,
+    has_conditions: bool,
 }
 
 impl Matcher {
@@ -32,7 +32,7 @@ impl Matcher {
             HostMatch::Exact(name) => (3, "Host(``)".len() + name.len() + path_rule),
         };
         let priority = self.priority.unwrap_or(default as i64);
-        Precedence { priority, host, path, has_clients: !self.clients.is_empty() }
+        Precedence { priority, host, path, has_conditions: !self.clients.is_empty() || !self.conditions.is_empty() }
     }
 }
 

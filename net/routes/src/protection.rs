@@ -45,7 +45,7 @@ enum Check {
 /// The one list of protecting middlewares. It has no wildcard, so that a new middleware must be classified.
 fn check_of(middleware: &Middleware) -> Option<Check> {
     match middleware {
-        Middleware::Allow(_) => Some(Check::Address),
+        Middleware::Allow(_) | Middleware::AllowList(_) => Some(Check::Address),
         Middleware::BasicAuth(_) | Middleware::ForwardAuth(_) => Some(Check::Credentials),
         Middleware::RateLimit(_)
         | Middleware::MaxBody(_)
@@ -55,6 +55,15 @@ fn check_of(middleware: &Middleware) -> Option<Check> {
         | Middleware::ReplacePath(_)
         | Middleware::Headers(_)
         | Middleware::Cors(_)
+        | Middleware::RateLimitBy { .. }
+        | Middleware::InFlight { .. }
+        | Middleware::Buffer { .. }
+        | Middleware::ErrorPages(_)
+        | Middleware::StripPrefixRegex(_)
+        | Middleware::AllowedHosts { .. }
+        | Middleware::HttpsHeaders { .. }
+        | Middleware::CompressWith(_)
+        | Middleware::DetectContentType
         | Middleware::Compress => None,
     }
 }

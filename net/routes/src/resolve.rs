@@ -1,11 +1,29 @@
 //! From the declarations of all services to the routes, ports and certificates of the swarm.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use crate::certificates::Sources;
 use crate::config::ServiceRoutes;
 use crate::conflicts::Claims;
+use crate::declaration::{CertificateNeed, DeclaredRoute};
 use crate::link::Linker;
-use crate::{Declaration, Middleware, Route, Schemes, Target, Tls};
+use crate::{
+    Declaration, Difference, HostMatch, Matcher, Route, Schemes, Severity, Target, Tls, TraefikConfig, values,
+};
+
+/// What routes depend on besides the services.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Context {
+    /// The configuration with which the declarations were parsed.
+    pub traefik: Option<Arc<TraefikConfig>>,
+    /// The domains that DNS-01 validates, each with all names below it; `""` for all.
+    pub dns_domains: Vec<String>,
+    /// The hosts and wildcards that have an ACME certificate. They keep it, even if no router names a resolver.
+    pub acme_hosts: BTreeSet<String>,
+    /// The user has set a fallback certificate. Routers without a resolver use it, as they used Traefik's default one.
+    pub has_fallback_certificate: bool,
+}
 
 /// The result of [`resolve`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,6 +38,10 @@ pub struct Resolved {
     pub problems: Vec<Problem>,
     /// The source of each certificate, by [`Certificate::host`](crate::config::Certificate::host). Never [`Tls::Off`].
     pub certificates: BTreeMap<String, Tls>,
+    /// What differs from Traefik, sorted. It has every problem of every router.
+    pub differences: Vec<Difference>,
+    /// The services in `ports` that a route without an error leads to.
+    pub served_targets: BTreeSet<String>,
 }
 
 /// A route's use of a container port.
@@ -55,20 +77,86 @@ pub struct Problem {
 
 /// Links the declarations of all services, oldest first. It compiles no regular expression.
 pub fn resolve(services: &[&Declaration]) -> Resolved {
-    let linker = Linker::new(services);
+    resolve_with(services, &Context::default())
+}
+
+/// As [`resolve`]. The routers of Traefik's files count as the oldest service, [`FILE_PROVIDER`](crate::FILE_PROVIDER).
+pub fn resolve_with(services: &[&Declaration], context: &Context) -> Resolved {
+    let config = context.traefik.clone().unwrap_or_default();
+    let linker = Linker::new(services, &config.file);
+    let services = [&[&config.file], services].concat();
     let mut claims = Claims::default();
     let mut resolved = Resolved::default();
-    // For each route in `resolved.services`.
-    let mut needs_certificate = Vec::new();
-    for &service in services {
+    let accepted = Vec::from_iter(services.iter().map(|service| resolved.claim_routes(service, &linker, &mut claims)));
+    let sources = Sources::new(&services, &claims, context);
+    // What becomes of a route without a certificate depends on all the others.
+    let certified =
+        Vec::from_iter(services.iter().zip(accepted).map(|(it, routes)| resolved.certify(it, routes, &sources)));
+    for (service, mut routes) in services.iter().zip(certified) {
+        resolved.add_findings(service);
+        for (declared, route) in
+            routes.iter_mut().filter(|(it, route)| it.certificate != CertificateNeed::None && route.error.is_none())
+        {
+            resolved.review_certificate(service, declared, route, &claims);
+        }
+        if !routes.is_empty() {
+            resolved.services.push(ServiceRoutes {
+                service_id: service.id.clone(),
+                service_name: service.name.clone(),
+                routes: routes.into_iter().map(|(_, route)| route).collect(),
+            });
+        }
+    }
+    resolved.differences.sort();
+    resolved.differences.dedup();
+    resolved
+}
+
+type Linked<'a> = Vec<(&'a DeclaredRoute, Route)>;
+
+impl Resolved {
+    fn add_difference(&mut self, service: &Declaration, difference: Difference) {
+        let service_id = if service.is_file() { String::new() } else { service.id.clone() };
+        self.differences.push(Difference { service_id, ..difference });
+    }
+
+    /// Does nothing for skep's own routes.
+    fn report(&mut self, service: &Declaration, declared: &DeclaredRoute, severity: Severity, message: &str) {
+        if let Some(name) = &declared.router {
+            let severity = if declared.is_traefik_itself { severity.min(Severity::Warning) } else { severity };
+            self.add_difference(service, Difference::new(severity, format!("router {name}"), message));
+        }
+    }
+
+    /// Adds what was found when the service was parsed.
+    fn add_findings(&mut self, service: &Declaration) {
+        let middlewares = service.middlewares.iter().map(|(name, it)| ("middleware", name, it.as_ref().err()));
+        let backends = service.backends.iter().map(|(name, it)| ("Traefik service", name, it.as_ref().err()));
+        let invalid = middlewares.chain(backends).filter_map(|(kind, name, error)| {
+            let message = format!("no router can use it: {}", error?);
+            Some(Difference::new(Severity::Warning, format!("{kind} {}", name.escape_debug()), message))
+        });
+        for difference in invalid.chain(service.differences.iter().cloned()) {
+            self.add_difference(service, difference);
+        }
+    }
+
+    /// Adds the service's ports, conflicts and problems, and returns the routes that proxies receive.
+    fn claim_routes<'a>(
+        &mut self,
+        service: &'a Declaration,
+        linker: &Linker<'_>,
+        claims: &mut Claims<'a>,
+    ) -> Linked<'a> {
         let problem = |name, message| Problem { service_id: service.id.clone(), name, message };
         let conflict =
             |holder: &Declaration, message| Conflict { service_ids: [holder.id.clone(), service.id.clone()], message };
-        resolved.problems.extend(service.problems.iter().cloned().map(|(name, message)| problem(name, message)));
+        self.problems.extend(service.problems.iter().cloned().map(|(name, message)| problem(name, message)));
         let mut routes = Vec::new();
-        let linked = link_routes(&linker, service);
+        let linked = self.link_routes(linker, service);
         let port = |route: &Route| route.target.as_ref().map(|target| target.port);
-        let restricted_ports: BTreeSet<_> = linked.iter().filter(|it| is_restricted(it)).map(port).collect();
+        let is_limited = |route: &Route| is_restricted(route) || !route.matcher.conditions.is_empty();
+        let restricted_ports: BTreeSet<_> = linked.iter().filter(|it| is_limited(it)).map(port).collect();
         // Of two routes that conflict the first is kept, and that must not be the open one.
         let mut order = Vec::from_iter(0..linked.len());
         order.sort_by_cached_key(|&index| !is_restricted(&linked[index]));
@@ -78,61 +166,124 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
             // The proxy redirects the requests of an HTTP router that are restricted over HTTPS.
             let has_restricted = restricted_ports.contains(&port(&route)) || restricted_ports.contains(&None);
             let may_redirect = has_restricted && is_router(&route) && route.matcher.schemes == Schemes::Http;
-            for (target, usage) in port_uses(&route, outcome.is_ok() && !may_redirect && !is_restricted(&route)) {
-                resolved.ports.entry(target.service_id.clone()).or_default().insert(usage);
+            for (target, usage) in port_uses(&route, outcome.is_ok() && !may_redirect && !is_limited(&route)) {
+                self.ports.entry(target.service_id.clone()).or_default().insert(usage);
+                self.served_targets
+                    .extend((outcome.is_ok() && route.error.is_none()).then(|| target.service_id.clone()));
             }
             if let Err((holder, message)) = outcome {
-                resolved.conflicts.push(conflict(holder, message.clone()));
-                resolved.problems.push(problem(route.matcher.to_string(), message));
+                self.report(service, declared, Severity::Refused, &message);
+                self.conflicts.push(conflict(holder, message.clone()));
+                self.problems.push(problem(route.matcher.to_string(), message));
                 continue;
             }
             // This loser stays, to keep a less specific route from serving its path.
             if let Err((holder, message)) = claims.claim_source(service, &declared.route) {
-                resolved.conflicts.push(conflict(holder, message.clone()));
+                self.report(service, declared, Severity::Refused, &message);
+                self.conflicts.push(conflict(holder, message.clone()));
                 route.error = Some(message);
             }
-            needs_certificate.push(declared.default_tls || route.tls != Tls::Off);
-            routes.push(route);
+            if declared.blocks_host && matches!(route.matcher.host, HostMatch::Exact(_) | HostMatch::Wildcard(_)) {
+                self.report(service, declared, Severity::Refused, "its TLS options block every route of its hosts");
+                route.matcher = Matcher { host: route.matcher.host, priority: Some(i64::MAX), ..Matcher::default() };
+            }
+            routes.push((declared, route));
         }
-        if !routes.is_empty() {
-            resolved.services.push(ServiceRoutes {
-                service_id: service.id.clone(),
-                service_name: service.name.clone(),
-                routes,
-            });
-        }
+        routes
     }
-    let routes = resolved.services.iter_mut().flat_map(|service| &mut service.routes);
-    for (route, _) in routes.zip(needs_certificate).filter(|(_, needed)| *needed) {
-        route.tls = claims.source(&route.matcher.host);
-        if route.tls != Tls::Off {
-            resolved.certificates.insert(route.matcher.host.to_string(), route.tls.clone());
-        }
-    }
-    resolved
-}
 
-/// Links a service's routes, and applies the rules for Traefik's routers that depend on their middlewares.
-fn link_routes(linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
-    let mut routes: Vec<Route> = service.routes.iter().map(|declared| linker.link(service, declared)).collect();
-    let restricted =
-        Vec::from_iter(routes.iter().filter(|it| is_router(it) && is_restricted(it)).map(|it| it.matcher.clone()));
-    for route in routes.iter_mut().filter(|route| is_router(route)) {
-        if let Some(frontends) = &service.v1_restriction
-            && !is_restricted(route)
-            && frontends.are_exposed_by(&route.matcher, &restricted)
-        {
-            route.error = Some(frontends.error.to_string());
+    /// Links a service's routes, and applies the rules for Traefik's routers that depend on their middlewares.
+    fn link_routes(&mut self, linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
+        let (mut routes, errors): (Vec<_>, Vec<_>) = service.routes.iter().map(|it| linker.link(service, it)).unzip();
+        let restricted =
+            routes.iter().filter(|it| is_router(it) && is_restricted(it) && it.matcher.conditions.is_empty());
+        let restricted = Vec::from_iter(restricted.map(|it| it.matcher.clone()));
+        for ((route, declared), mut errors) in routes.iter_mut().zip(&service.routes).zip(errors) {
+            if !is_router(route) {
+                continue;
+            }
+            if let Some(frontends) = &service.v1_restriction
+                && !is_restricted(route)
+                && frontends.are_exposed_by(&route.matcher, &restricted)
+            {
+                route.error = Some(frontends.error.to_string());
+                errors.push(frontends.error.clone());
+            }
+            for error in errors {
+                self.report(service, declared, Severity::Refused, &error.0);
+            }
+            // Traefik's own configuration may have redirected the whole HTTP entrypoint.
+            if route.matcher.schemes == Schemes::Both
+                && route.protection().needs_credentials()
+                && !route.redirects_to_https()
+            {
+                route.matcher.schemes = Schemes::Https;
+                self.report(service, declared, Severity::Note, "HTTP is redirected before credentials are asked for");
+            }
         }
-        // Traefik's own configuration may have redirected the whole HTTP entrypoint.
-        if route.matcher.schemes == Schemes::Both
-            && route.protection().needs_credentials()
-            && !route.redirects_to_https()
-        {
-            route.matcher.schemes = Schemes::Https;
-        }
+        routes
     }
-    routes
+
+    fn certify<'a>(&mut self, service: &Declaration, mut routes: Linked<'a>, sources: &Sources<'_>) -> Linked<'a> {
+        for (declared, route) in &mut routes {
+            if declared.certificate != CertificateNeed::None || route.tls != Tls::Off {
+                route.tls = sources.add_route(declared, &mut self.certificates);
+            }
+        }
+        for domain in service.domains.iter().filter(|domain| matches!(domain, HostMatch::Wildcard(_))) {
+            if sources.add(domain, &mut self.certificates) == Tls::Off {
+                let message =
+                    "a wildcard needs `skep swarm update --acme-dns`; until then, each host is ordered by itself";
+                self.add_difference(
+                    service,
+                    Difference::new(Severity::Warning, format!("certificate {domain}"), message),
+                );
+            }
+        }
+        routes
+    }
+
+    /// Reports a router's unexpected certificate, and serves HTTP where HTTPS was only assumed and cannot work.
+    fn review_certificate(
+        &mut self,
+        service: &Declaration,
+        declared: &DeclaredRoute,
+        route: &mut Route,
+        claims: &Claims<'_>,
+    ) {
+        let host = &route.matcher.host;
+        let may_have_wildcard = || {
+            let mut names = self.certificates.keys().take_while(|name| name.starts_with('*'));
+            names.any(|name| name == "*" || matches!(host, HostMatch::Regex(_)))
+        };
+        let (severity, message) = match (&route.tls, values::default_tls(host)) {
+            (Tls::Internal, Tls::Acme) if claims.named_source(host).is_none() => (
+                Severity::Warning,
+                "it has no resolver, so its certificate is from the internal CA: set tls.certresolver for a public one, or \
+                 --proxy-fallback-cert for your own",
+            ),
+            (Tls::Off, Tls::Acme) => (Severity::Note, "it has no resolver, so it uses the fallback certificate"),
+            (Tls::Off, _) if !may_have_wildcard() => {
+                if declared.assumes_https
+                    && !route.protection().needs_credentials()
+                    && !claims.has_http_twin(&route.matcher)
+                {
+                    route.matcher.schemes = Schemes::Both;
+                    return;
+                }
+                (
+                    Severity::Warning,
+                    "its hosts get the fallback certificate, unless another route names them: list them in tls.domains",
+                )
+            }
+            _ if declared.assumes_https => (
+                Severity::Note,
+                "it names no entrypoint, so HTTP is redirected to HTTPS: set entrypoints=web to serve HTTP",
+            ),
+            _ => return,
+        };
+        self.report(service, declared, severity, message);
+    }
 }
 
 fn is_router(route: &Route) -> bool {
@@ -144,12 +295,9 @@ fn is_restricted(route: &Route) -> bool {
 }
 
 fn port_uses(route: &Route, public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
-    let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
-        Middleware::ForwardAuth(auth) => auth.target.as_ref(),
-        _ => None,
-    });
     let own = route.target.as_ref().map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public }));
-    auth_servers
-        .map(|it| (it, PortUse { port: it.port, route: format!("forward-auth:{}", it.port), public: false }))
+    route
+        .helper_targets()
+        .map(|(purpose, it)| (it, PortUse { port: it.port, route: format!("{purpose}:{}", it.port), public: false }))
         .chain(own)
 }

@@ -7,7 +7,7 @@ use skep_routes::{Declaration, Middleware, Route, ServiceInput, resolve};
 use crate::fixture::*;
 
 /// The routes of Traefik routers, each as `ENTRYPOINTS;MIDDLEWARES;PRIORITY;RULE`.
-fn routers(routers: &[&str]) -> Vec<Route> {
+pub(crate) fn routers(routers: &[&str]) -> Vec<Route> {
     let middlewares = [
         ("password.basicauth.users", "ann:$apr1$Zx3.k9/Q$M90Z3Nn7jTYtqatdZ4Rfk0"),
         ("local.ipallowlist.sourcerange", "127.0.0.0/8"),
@@ -38,7 +38,7 @@ fn routers(routers: &[&str]) -> Vec<Route> {
 }
 
 /// `expected` is a list of `PATH=STATUS` for the host `a.test`.
-async fn assert_statuses(proxy: &Fixture, expected: &str, case: &str) {
+pub(crate) async fn assert_statuses(proxy: &Fixture, expected: &str, case: &str) {
     for (path, status) in expected.split(' ').map(|pair| pair.split_once('=').unwrap()) {
         assert_eq!(proxy.get(&format!("a.test{path}"), "").await.split(' ').nth(1), Some(status), "{path} with {case}");
     }

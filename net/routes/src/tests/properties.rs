@@ -7,7 +7,7 @@ use proptest::sample::select;
 
 use super::{routes, service};
 use crate::htpasswd::Users;
-use crate::{HostMatch, Matcher, PathMatch, RouteSpec, contains_address, normalize_path};
+use crate::{HostMatch, Matcher, PathMatch, RequestTest, RouteSpec, contains_address, normalize_path};
 
 const HOSTS: &[&str] = &["a", "b", "c"];
 const PATHS: &[&str] = &["/", "/x", "/x/y", "/xy", "/z"];
@@ -23,13 +23,19 @@ fn truth_table(matches: impl Fn(&str, &str, std::net::IpAddr) -> bool) -> u64 {
 
 fn requests_of(matcher: &Matcher) -> u64 {
     truth_table(|host, path, client| {
-        let has_path = match &matcher.path {
+        let has_path = |expected: &PathMatch| match expected {
             PathMatch::Prefix(prefix) => path.starts_with(prefix),
             PathMatch::Exact(exact) => path == exact,
             other => *other == PathMatch::Any,
         };
-        has_path
-            && [HostMatch::Any, HostMatch::Exact(host.into())].contains(&matcher.host)
+        let has_host = |expected: &HostMatch| [HostMatch::Any, HostMatch::Exact(host.into())].contains(expected);
+        has_path(&matcher.path)
+            && has_host(&matcher.host)
+            && matcher.conditions.iter().all(|condition| match &condition.test {
+                RequestTest::Host(expected) => has_host(expected) != condition.negated,
+                RequestTest::Path(expected) => has_path(expected) != condition.negated,
+                other => panic!("{other:?}"),
+            })
             && (matcher.clients.is_empty() || contains_address(&matcher.clients, client))
     })
 }
@@ -47,10 +53,12 @@ fn rules() -> impl Strategy<Value = (String, u64)> {
             (format!("{not}ClientIP(`{text}`)"), table)
         }),
     ];
-    condition.prop_recursive(4, 16, 2, |inner| {
-        (inner.clone(), inner, any::<bool>()).prop_map(|(a, b, both)| match both {
-            true => (format!("{} && {}", a.0, b.0), a.1 & b.1),
-            false => (format!("({} || {})", a.0, b.0), a.1 | b.1),
+    // At a greater depth, a rule can have more alternatives than are allowed.
+    condition.prop_recursive(3, 8, 2, |inner| {
+        (inner.clone(), inner, 0..3).prop_map(|(a, b, operator)| match operator {
+            0 => (format!("{} && {}", a.0, b.0), a.1 & b.1),
+            1 => (format!("({} || {})", a.0, b.0), a.1 | b.1),
+            _ => (format!("!({})", a.0), !a.1 & truth_table(|_, _, _| true)),
         })
     })
 }

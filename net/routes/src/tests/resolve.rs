@@ -91,8 +91,8 @@ fn a_route_is_blocked_until_its_middleware_is_defined() {
     assert!(web.errors().is_empty());
     assert_mentions(&error(&[&web]), "no service defines");
     assert_eq!(ports(&resolve(&[&web]), "shop_web"), [80].into());
-    assert_eq!(routes(&[&web, &limit("a", 1), &limit("b", 1)])[0].middlewares, [Middleware::MaxBody(1)]);
-    assert_eq!(routes(&[&web, &limit("a", 1), &limit("shop_b", 2)])[0].middlewares, [Middleware::MaxBody(2)]);
+    assert_eq!(routes(&[&web, &limit("a", 1), &limit("b", 1)])[0].middlewares[0], Middleware::MaxBody(1));
+    assert_eq!(routes(&[&web, &limit("a", 1), &limit("shop_b", 2)])[0].middlewares[0], Middleware::MaxBody(2));
     assert_mentions(&error(&[&web, &limit("a", 1), &limit("b", 2)]), "ambiguous");
     assert_mentions(&error(&[&web, &limit("a", -1)]), "service a");
     assert_mentions(&error(&[&web, &service("a", &[], "M.limit.chain.middlewares=limit,limit")]), "itself");

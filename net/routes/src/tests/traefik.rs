@@ -3,12 +3,18 @@
 use serde_json::{Value, json};
 
 use super::{USER, assert_mentions, routes, service};
-use crate::{HostMatch, Protocol, Route, Schemes, Target, compile_regex, resolve};
+use crate::{Declaration, HostMatch, Protocol, Route, Schemes, Severity, Target, compile_regex, resolve};
+
+fn refusals(service: &Declaration) -> Vec<String> {
+    assert_eq!(service.errors(), [""; 0]);
+    let differences = resolve(&[service]).differences.into_iter();
+    differences.filter(|it| it.severity == Severity::Refused).map(|it| it.message).collect()
+}
 
 #[track_caller]
 fn served(labels: &str) -> Vec<Route> {
     let web = service("web", &[], labels);
-    assert_eq!(web.errors(), [""; 0]);
+    assert_eq!(refusals(&web), [""; 0]);
     assert_eq!(resolve(&[&web]).problems, []);
     routes(&[&web]).into_iter().inspect(|route| assert_eq!(route.error, None)).collect()
 }
@@ -64,7 +70,7 @@ fn a_router_can_use_the_traefik_service_of_another_service() {
         S.s.loadbalancer.server.scheme=h2c
         S.s.loadbalancer.sticky.cookie.sameSite=lax";
     let all = routes(&[&web, &service("api", &[], labels)]);
-    assert_eq!(all[0].target, Some(Target { service_id: "api".into(), port: 9, protocol: Protocol::H2c }));
+    assert_eq!(all[0].target, Some(Target { service_id: "api".into(), port: 9, protocol: Protocol::H2c, tls: None }));
     assert_eq!(all[0].sticky.as_ref().unwrap().attributes, "Path=/; SameSite=Lax");
     assert_eq!((&all[1].target, &all[1].error), (&None, &None));
 }
@@ -99,8 +105,9 @@ fn middlewares_are_translated_in_order() {
         {"Cors": {"origins": ["*"], "preflight": [["access-control-allow-methods", "GET,PUT"]]}},
         {"Headers": {
             "request": [["x-a", ""]],
-            "response": [["strict-transport-security", "max-age=9; preload"], ["x-frame-options", "SAMEORIGIN"]],
+            "response": [["x-frame-options", "SAMEORIGIN"]],
         }},
+        {"HttpsHeaders": {"response": [["strict-transport-security", "max-age=9; preload"]], "indicators": []}},
         {"StripPrefix": ["/a", "/b/"]},
         {"ReplacePath": {"regex": "^.*$", "replacement": "/$$a"}},
         "Compress",
@@ -112,20 +119,21 @@ fn middlewares_are_translated_in_order() {
 fn a_route_is_never_served_without_a_restriction_in_its_labels() {
     let rule = "R.r.rule=Host(`a`) && PathPrefix(`/admin`)";
     let v2 = [
-        (" && Method(`GET`)", "Method"),
-        (" && !Path(`/admin/x`)", "negated"),
+        (" && Country(`CH`)", "Country"),
+        (" && !Header(`Host`, `b`)", "another value"),
         (" && ClientIP(`office`)", "office"),
-        (" && PathRegexp(`x`)", "combined"),
+        (" && QueryRegexp(`x`, `(`)", "invalid regular"),
         (")", "expected"),
         ("\nR.r.tls.options=mtls", "tls.options"),
         ("\nR.r.entrypoints=web,vpn", "private port"),
         ("\nR.r.middleware=m", "not supported"),
         ("\nhttp.router.r.middlewares=m", "not supported"),
-        ("\nR.r.middlewares=m@file", "only labels"),
+        ("\nR.r.middlewares=m@file", "route import"),
+        ("\nR.r.middlewares=m@consul", "only labels"),
         ("\nR.r.middlewares=\nR.r.Middlewares=m", "spellings"),
         ("\nenable=", "neither"),
         ("\nfrontend.auth.basic=x", "Traefik 1"),
-        ("\nS.s.loadbalancer.server.scheme=https", "h2c"),
+        ("\nS.s.loadbalancer.server.scheme=https", "cannot verify"),
     ];
     let middlewares = [
         ("digestauth.users=x", "digestauth"),
@@ -133,18 +141,16 @@ fn a_route_is_never_served_without_a_restriction_in_its_labels() {
         ("basicauth.usersfile=/users", "basic-auth=SECRET"),
         ("basicauth.users=", "empty"),
         ("ipallowlist.sourcerange=,", "empty"),
-        ("ipallowlist.sourcerange=::1\nM.m.ipallowlist.ipstrategy.depth=1", "depth"),
-        ("headers.allowedhosts=b", "allowedhosts"),
         ("compress=true\nM.m.basicauth.users=x", "several types"),
     ];
     let v1 =
-        [(";Method:GET", "Method"), ("\nfrontend.auth.digest.users=x", "digest"), ("\nfrontend.auth.basic=", "empty")];
+        [(";Country:CH", "Country"), ("\nfrontend.auth.digest.users=x", "digest"), ("\nfrontend.auth.basic=", "empty")];
     let mut cases = Vec::from(v2.map(|(more, reason)| (format!("{rule}{more}"), reason)));
     cases.extend(middlewares.map(|(more, reason)| (format!("{rule}\nR.r.middlewares=m\nM.m.{more}"), reason)));
     cases.extend(v1.map(|(more, reason)| (format!("frontend.rule=Host:a;PathPrefix:/admin{more}"), reason)));
     for (labels, reason) in cases {
         let web = service("web", &[], &labels);
-        assert_mentions(&web.errors().concat(), reason);
+        assert_mentions(&refusals(&web).concat(), reason);
         let [route] = &routes(&[&web])[..] else { panic!("{labels}") };
         assert_eq!(route.matcher.to_string(), "a/admin");
         assert_mentions(route.error.as_ref().expect(&labels), reason);
@@ -157,14 +163,14 @@ fn a_router_without_a_usable_host_blocks_no_other_hosts() {
         "",
         "Host('a')",
         "Host(``) && Path(`/`)",
-        "Method(`GET`)",
+        "Country(`CH`)",
         "Host(`a`) && Host(`b`)",
         "Path(`/a`)\nR.r.entrypoints=vpn",
         &"(".repeat(8000),
     ] {
         let web = service("web", &[], &format!("R.r.rule={rule}"));
         let resolved = resolve(&[&web]);
-        assert_eq!((web.errors().len(), resolved.problems.len(), resolved.services.len()), (1, 1, 0), "{rule}");
+        assert_eq!((refusals(&web).len(), resolved.problems.len(), resolved.services.len()), (1, 1, 0), "{rule}");
     }
 }
 
@@ -172,7 +178,7 @@ fn a_router_without_a_usable_host_blocks_no_other_hosts() {
 fn the_expansion_of_a_rule_is_bounded() {
     let list = |start| Vec::from_iter((0..50).map(|number| format!("`{start}{number}`"))).join(",");
     let web = service("web", &[], &format!("R.r.rule=Path({}) && Host({})", list('/'), list('h')));
-    assert_mentions(&web.errors()[0], "alternatives");
+    assert_mentions(&refusals(&web)[0], "alternatives");
     assert_eq!(routes(&[&web]).len(), 50);
 }
 
@@ -202,7 +208,7 @@ fn version_1_segments_inherit_the_other_labels() {
     let redirect = json!({"Redirect": {"to": {"Https": null}, "permanent": false}});
     assert_steps(
         &all[0],
-        json!([allow, {"ForwardAuth": {"url": "https://b.com"}}, {"StripPrefix": ["/api"]}, {"AddPrefix": "/v1"}]),
+        json!([allow, {"ForwardAuth": {"url": "https://b.com", "resolve_location": true}}, {"StripPrefix": ["/api"]}, {"AddPrefix": "/v1"}]),
     );
     assert_steps(&all[1], json!([allow, redirect, {"Headers": {"response": [["a", "b"], ["c", ""]]}}]));
 }
@@ -228,6 +234,7 @@ fn a_rule_is_read_in_one_syntax_and_ambiguous_hosts_are_blocked() {
         ("HostRegexp(`a.b`)", "v2", "a.b"),
         ("HostRegexp(`a.b`)", "v3", "~a.b"),
         ("HostRegexp(`a.b`) || Host(`c`)", "", "!~a.b a.b c"),
+        ("Host(`c`) && !HostRegexp(`a.b`)", "", "!c !c"),
         ("HostRegexp(`.+`)", "", "~.+"),
         ("HostRegexp(`.+`)", "v2", "!~.+"),
         ("HostRegexp(`{s:a}:8080`)", "", "!~(?i)^(?:a)$"),
@@ -237,7 +244,7 @@ fn a_rule_is_read_in_one_syntax_and_ambiguous_hosts_are_blocked() {
     ] {
         let labels = format!("R.r.rule={rule}\nR.r.ruleSyntax={syntax}");
         assert_eq!(outcome(&labels), expected, "{labels}");
-        assert_eq!(service("web", &[], &labels).errors().is_empty(), !expected.contains('!'), "{labels}");
+        assert_eq!(refusals(&service("web", &[], &labels)).is_empty(), !expected.contains('!'), "{labels}");
     }
     assert_eq!(outcome("frontend.rule=HostRegexp:a.b"), "a.b");
     assert_eq!(outcome("frontend.rule=HostRegexp:*.a.b"), "");

@@ -1,9 +1,15 @@
 //! A subtree of labels. Reading a label removes it, so whatever is left at the end is unsupported.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::rc::Rc;
 
 use crate::error::{Error, Result, bail, error};
-use crate::values;
+use crate::{Difference, Severity, values};
+
+/// How many unsupported keys one message names.
+const KEYS_SHOWN_MAX: usize = 16;
 
 /// The labels at and below one key. The label at that key itself has the key `""`.
 #[derive(Clone, Default)]
@@ -12,16 +18,59 @@ pub(super) struct Labels {
     pub(super) prefix: String,
     /// By the rest of the key, in lower case.
     pub(super) values: BTreeMap<String, String>,
+    /// Shared by the whole tree.
+    differences: Rc<RefCell<Vec<Difference>>>,
 }
 
 impl Labels {
+    /// An empty subtree of the same tree.
+    pub(super) fn sibling(&self, prefix: String) -> Self {
+        Self { prefix, values: BTreeMap::new(), differences: self.differences.clone() }
+    }
+
+    /// The entries whose keys have this start, and an error if two keys that differ only in case have different values.
+    pub(super) fn collect(&self, start: &str, entries: &BTreeMap<String, String>) -> (Self, Result<()>) {
+        let mut labels = self.sibling(start.trim_end_matches('.').to_owned());
+        let mut unique = Ok(());
+        for (key, value) in entries {
+            let key = key.trim().to_ascii_lowercase();
+            let value = value.trim();
+            if let Some(key) = key.strip_prefix(start)
+                && labels.values.insert(key.to_owned(), value.to_owned()).is_some_and(|other| other != value)
+            {
+                unique = Err(labels.error(key, error!("two spellings of this key have different values: remove one")));
+            }
+        }
+        (labels, unique)
+    }
+
     fn full_key(&self, key: &str) -> String {
-        if key.is_empty() { self.prefix.clone() } else { format!("{}.{}", self.prefix, key.escape_debug()) }
+        let dot = if key.is_empty() || self.prefix.is_empty() { "" } else { "." };
+        format!("{}{dot}{}", self.prefix, key.escape_debug())
+    }
+
+    fn name(&self, key: &str) -> String {
+        let is_label = matches!(self.prefix.split('.').next(), Some("traefik" | "skep"));
+        format!("{} {}", if is_label { "label" } else { "option" }, self.full_key(key))
     }
 
     /// Adds the label's name to an error.
     pub(super) fn error(&self, key: &str, error: Error) -> Error {
-        error.context(format!("label {}", self.full_key(key)))
+        error.context(self.name(key))
+    }
+
+    /// Reports a difference that clients may notice.
+    pub(super) fn warn(&self, key: &str, message: impl Display) {
+        self.differences.borrow_mut().push(Difference::new(Severity::Warning, self.name(key), message));
+    }
+
+    /// Reports a difference that needs no action.
+    pub(super) fn note(&self, key: &str, message: impl Display) {
+        self.differences.borrow_mut().push(Difference::new(Severity::Note, self.name(key), message));
+    }
+
+    pub(super) fn take_differences(&self) -> Vec<Difference> {
+        self.differences.take()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -35,7 +84,7 @@ impl Labels {
         let below = self.values.extract_if(start.clone()..format!("{key}/"), |_, _| true);
         let mut values: BTreeMap<_, _> = below.map(|(key, value)| (key[start.len()..].to_owned(), value)).collect();
         values.extend(self.values.remove(key).map(|value| (String::new(), value)));
-        Self { prefix: self.full_key(key), values }
+        Self { values, ..self.sibling(self.full_key(key)) }
     }
 
     /// Splits by the next part of the key.
@@ -48,10 +97,39 @@ impl Labels {
         children
     }
 
-    /// Drops subtrees that cannot restrict access.
+    /// Takes `key[0]`, `key[1]` and the labels below them.
+    fn items(&mut self, key: &str) -> Vec<(String, String)> {
+        // A backslash follows `[` in ASCII.
+        self.values.extract_if(format!("{key}[")..format!("{key}\\"), |_, _| true).collect()
+    }
+
+    /// Returns whether there was such a subtree or list.
+    fn remove(&mut self, key: &str) -> bool {
+        self.subtree(key).values.len() + self.items(key).len() > 0
+    }
+
+    /// Drops subtrees that make no difference.
     pub(super) fn ignore(&mut self, keys: &[&str]) {
         for key in keys {
-            self.subtree(key);
+            self.remove(key);
+        }
+    }
+
+    /// Drops subtrees that cannot restrict access, with a warning.
+    pub(super) fn no_effect(&mut self, keys: &[&str], reason: impl Display) {
+        for key in keys {
+            if self.remove(key) {
+                self.warn(key, format!("it has no effect: {reason}"));
+            }
+        }
+    }
+
+    /// Drops subtrees that skep has no use for, with a note.
+    pub(super) fn not_needed(&mut self, keys: &[&str], reason: &str) {
+        for key in keys {
+            if self.remove(key) {
+                self.note(key, format!("it is not needed: {reason}"));
+            }
         }
     }
 
@@ -62,15 +140,20 @@ impl Labels {
     }
 
     pub(super) fn required<T>(&mut self, key: &str, parse: impl FnOnce(&str) -> Result<T>) -> Result<T> {
-        self.optional(key, parse)?.ok_or_else(|| error!("label {} is missing or empty", self.full_key(key)))
+        self.optional(key, parse)?.ok_or_else(|| error!("{} is missing or empty", self.name(key)))
     }
 
     pub(super) fn flag(&mut self, key: &str) -> Result<bool> {
         Ok(self.optional(key, values::boolean)?.unwrap_or(false))
     }
 
+    /// Items separated by commas, or given as `key[0]`, `key[1]` and so on.
     pub(super) fn list<T>(&mut self, key: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {
-        Ok(self.optional(key, |text| list(text, parse))?.unwrap_or_default())
+        let mut items = self.optional(key, |text| list(text, &parse))?.unwrap_or_default();
+        while let Some(item) = self.optional(&format!("{key}[{}]", items.len()), &parse)? {
+            items.push(item);
+        }
+        Ok(items)
     }
 
     /// Whether a section such as `tls` is on: by `tls=true`, or by any label below it.
@@ -87,17 +170,20 @@ impl Labels {
 
     /// Fails if a label was not read.
     pub(super) fn finish(&self) -> Result<()> {
-        match self.values.keys().next() {
-            Some(key) => {
-                bail!(
-                    "label {} is not supported: check its spelling, or remove it if the route is safe without it",
-                    self.full_key(key)
-                )
-            }
-            None => Ok(()),
+        let mut names = Vec::from_iter(self.values.keys().take(KEYS_SHOWN_MAX).map(|key| self.name(key)));
+        if self.values.len() > names.len() {
+            names.push(format!("and {} more", self.values.len() - names.len()));
+        }
+        match names.as_slice() {
+            [] => Ok(()),
+            [name] => bail!("{name} is not supported: remove it if the route is safe without it"),
+            _ => bail!("{} are not supported: remove them if the route is safe without them", names.join(", ")),
         }
     }
 }
+
+/// Accepts any value.
+pub(super) const TEXT: fn(&str) -> Result<String> = |text| Ok(text.to_owned());
 
 /// At least one item, separated by commas.
 pub(super) fn list<T>(text: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {
@@ -109,15 +195,15 @@ pub(super) fn list<T>(text: &str, parse: impl Fn(&str) -> Result<T>) -> Result<V
     Ok(items)
 }
 
-/// The name of a middleware or a Traefik service, without its provider.
+/// The name of a middleware or a Traefik service: `NAME`, `NAME@swarm` or `NAME@file`.
 pub(super) fn reference(text: &str) -> Result<String> {
     let name = text.to_ascii_lowercase();
     match name.split_once('@') {
-        None => Ok(name),
-        Some((name, "docker" | "swarm")) => Ok(name.to_owned()),
+        None | Some((_, "file")) => Ok(name),
+        Some((name, "docker" | "swarm")) => Ok(format!("{name}@swarm")),
         Some((_, "internal")) => bail!("{text:?} is part of Traefik itself: remove this router"),
         Some((name, _)) => bail!(
-            "skep reads only labels, so it cannot find {text:?}: define it in a service's labels, and refer to it as {name:?}"
+            "skep reads only labels and imported files, so it cannot find {text:?}: define it in a service's labels, and refer to it as {name:?}"
         ),
     }
 }

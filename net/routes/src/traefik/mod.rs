@@ -1,40 +1,58 @@
-//! Reads Traefik's labels. A label that is not understood may restrict access, so it refuses its router.
+//! Reads Traefik's labels and configuration. A label that is not understood may restrict access, so it refuses its router.
 
+mod configuration;
+mod entrypoints;
+mod expression;
 mod headers;
 mod labels;
 mod middlewares;
 mod pattern;
+mod placement;
+mod provider;
+mod request_rule;
 mod router;
 mod rule;
 mod rule_parser;
+mod services;
 mod superseded;
+mod template;
+mod tls;
 mod v1;
 mod v2;
 
 use std::collections::HashSet;
 
+pub use self::configuration::{FILE_PROVIDER, TraefikConfig};
 use self::labels::Labels;
 use self::router::Router;
 pub(crate) use self::superseded::SupersededFrontends;
-use crate::error::{Result, error};
-use crate::{Declaration, ServiceInput, values};
+use crate::error::error;
+use crate::{Declaration, Difference, ServiceInput, Severity, values};
 
 /// Adds what the service's labels declare.
-pub(crate) fn read_labels(service: &ServiceInput<'_>, declaration: &mut Declaration) {
-    let (mut labels, unique) = collect(service);
-    let enabled = labels.values.remove("enable").map_or(Ok(true), |text| values::boolean(&text));
-    if labels.is_empty() || enabled == Ok(false) {
+pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, declaration: &mut Declaration) {
+    let root = Labels::default();
+    let (mut labels, unique) = root.collect("traefik.", service.labels);
+    let enabled = labels.values.remove("enable").map(|text| values::boolean(&text)).transpose();
+    if labels.is_empty() || enabled == Ok(Some(false)) {
         return;
     }
-    for protocol in ["tcp", "udp"] {
-        for (name, router) in labels.subtree(&format!("{protocol}.routers")).children() {
-            let message = format!("{}: TCP and UDP routers are not supported: publish the port instead", router.prefix);
-            declaration.problems.push((name.escape_debug().to_string(), message));
-        }
+    let exclusion = config.provider.exclusion(service, enabled != Ok(None));
+    if let Ok(Some(reason)) = exclusion {
+        declaration.differences.push(Difference::new(
+            Severity::Warning,
+            "labels",
+            format!("they are not read: {reason}"),
+        ));
+        return;
     }
-    let mut http = labels.subtree("http");
-    let mut routers = v2::read(service, &mut http, declaration);
-    let mut valid = unique.and(enabled.map_err(|error| labels.error("enable", error)).map(drop));
+    report_other_protocols(&mut labels, declaration);
+    labels.no_effect(&["tls.stores", "tls.options"], "use --proxy-fallback-cert, or a router's tls section");
+    let (extra, unique_extra) = root.collect("skep.", service.labels);
+    let mut routers = v2::Reader { service: Some(service), config }.read(&mut labels, extra, declaration);
+    let http = labels.subtree("http");
+    let mut valid =
+        unique.and(unique_extra).and(enabled.map_err(|error| labels.error("enable", error))).and(exclusion).map(drop);
     if routers.is_empty() && http.values.keys().any(|key| key == "port" || key.starts_with("frontend.")) {
         // A segment of Traefik 1 that is named `http`.
         labels.values.extend(http.values.into_iter().map(|(key, value)| (format!("http.{key}"), value)));
@@ -42,7 +60,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, declaration: &mut Declarat
         valid = valid.and(http.finish());
     }
     if routers.is_empty() {
-        routers = v1::read(service, labels);
+        routers = v1::read(service, labels, config);
     } else if let Some(key) = v1::restriction(&labels) {
         let error = error!(
             "this restriction of Traefik 1 does not apply to traefik.http.routers: give those a middleware for it, or remove it"
@@ -51,31 +69,40 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, declaration: &mut Declarat
         if routers.iter().all(|router| router.middleware_names.is_empty()) {
             valid = valid.and(Err(error.clone()));
         }
-        declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels), error));
+        declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels, config), error));
     }
     if let Err(error) = valid {
         // It cannot be told which router or middleware the label was meant for.
-        declaration.refuse(&error);
+        if routers.is_empty() {
+            declaration.differences.push(Difference::new(Severity::Refused, "labels", &error));
+            declaration.problems.push(("labels".to_owned(), error.to_string()));
+        }
         routers.iter_mut().for_each(|router| router.fail(error.clone()));
         declaration.middlewares.values_mut().for_each(|definition| *definition = Err(error.clone()));
     }
+    add_routers(&routers, config, declaration);
+    declaration.differences.extend(root.take_differences());
+}
+
+fn add_routers(routers: &[Router], config: &TraefikConfig, declaration: &mut Declaration) {
     let with_tls: HashSet<_> = routers.iter().flat_map(Router::tls_matchers).collect();
-    for router in &routers {
-        router.add_to(declaration, |matcher| with_tls.contains(matcher));
+    for router in routers {
+        router.add_to(declaration, config, |matcher| with_tls.contains(matcher));
     }
 }
 
-/// The labels below `traefik`, and an error if two keys that differ only in case have different values.
-fn collect(service: &ServiceInput<'_>) -> (Labels, Result<()>) {
-    let mut labels = Labels { prefix: "traefik".to_owned(), ..Labels::default() };
-    let mut unique = Ok(());
-    for (key, value) in service.labels {
-        let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
-        if let Some(key) = key.strip_prefix("traefik.")
-            && labels.values.insert(key.to_owned(), value.to_owned()).is_some_and(|other| other != value)
-        {
-            unique = Err(labels.error(key, error!("two spellings of this key have different values: remove one")));
+fn report_other_protocols(labels: &mut Labels, declaration: &mut Declaration) {
+    const UNSUPPORTED: &str = "TCP and UDP routers are not supported: publish the port instead";
+    for protocol in ["tcp", "udp"] {
+        let routers = labels.subtree(&format!("{protocol}.routers")).children();
+        for (name, router) in routers.into_iter().filter(|(name, _)| !name.is_empty()) {
+            let (name, message) = (name.escape_debug().to_string(), format!("{}: {UNSUPPORTED}", router.prefix));
+            declaration.differences.push(Difference::new(Severity::Refused, format!("router {name}"), &message));
+            declaration.problems.push((name, message));
+        }
+        labels.values.remove(protocol);
+        for section in ["services", "middlewares", "serverstransports"] {
+            labels.not_needed(&[&format!("{protocol}.{section}")], "only TCP and UDP routers use it");
         }
     }
-    (labels, unique)
 }

@@ -3,8 +3,15 @@
 use crate::compile_regex;
 use crate::error::{Result, error};
 
-/// Validates a regular expression, and spells out the classes that are ASCII in Go. Their Unicode forms are far larger.
+/// Translates and validates a regular expression.
 pub(super) fn go_regex(text: &str) -> Result<String> {
+    let regex = translate(text);
+    compile_regex(&regex)?;
+    Ok(regex)
+}
+
+/// Spells out the classes that are ASCII in Go. Their Unicode forms are far larger.
+pub(super) fn translate(text: &str) -> String {
     let mut regex = String::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -19,8 +26,7 @@ pub(super) fn go_regex(text: &str) -> Result<String> {
             None => regex.push(c),
         }
     }
-    compile_regex(&regex)?;
-    Ok(regex)
+    regex
 }
 
 /// Whether the text has a `{name}` or `{name:regex}`, as opposed to a regular expression's `{1,3}` or `\p{L}`.

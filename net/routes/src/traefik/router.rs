@@ -1,25 +1,36 @@
 //! A router of any version of Traefik, and the routes that it becomes.
 
+use super::TraefikConfig;
 use super::labels::Labels;
+use super::placement::{Placement, placements};
 use super::rule::Rule;
-use crate::declaration::{Backend, DeclaredRoute};
-use crate::error::{Error, Result, bail, error};
-use crate::{Declaration, HostMatch, Matcher, Middleware, PathMatch, Route, Schemes, ServiceInput, values};
+use super::tls::RouterTls;
+use crate::declaration::{Backend, CertificateNeed, DeclaredRoute};
+use crate::error::{Error, Result, error};
+use crate::{
+    Declaration, Difference, HostMatch, Matcher, Middleware, PathMatch, Redirect, Route, Schemes, Severity, Tls, values,
+};
 
 /// Reading continues after an error, so that the router blocks exactly the requests that it would have served.
 #[derive(Clone, Default)]
 pub(super) struct Router {
-    name: String,
+    pub(super) name: String,
     pub(super) matchers: Vec<Matcher>,
-    priority: i64,
-    /// `None` if one is unknown.
-    entrypoints: Option<Vec<Schemes>>,
-    error: Option<Error>,
-    pub(super) tls: bool,
+    pub(super) priority: i64,
+    /// In lower case.
+    pub(super) entrypoints: Vec<String>,
+    pub(super) errors: Vec<Error>,
+    pub(super) tls: Option<RouterTls>,
+    pub(super) tls_source: Option<Tls>,
+    pub(super) idle_timeout_seconds: Option<u32>,
     pub(super) steps: Vec<Middleware>,
     pub(super) middleware_names: Vec<String>,
     pub(super) backend: Option<Backend>,
     pub(super) backend_name: Option<String>,
+    /// It leads to Traefik's dashboard, ping or metrics, so no application is lost with it.
+    pub(super) is_traefik_itself: bool,
+    /// A frontend of Traefik 1, which has no way to name a resolver.
+    pub(super) is_v1: bool,
 }
 
 impl Router {
@@ -40,27 +51,14 @@ impl Router {
         }
         let priority = router.check(labels.optional("priority", values::number)).flatten();
         router.priority = priority.filter(|priority| *priority != 0).unwrap_or(router.priority);
-        router.entrypoints = router.check(labels.list("entrypoints", entrypoint));
-        if router.entrypoints.is_none() {
-            // A catch-all for a private port must not block other hosts on the public ones.
-            router.matchers.retain(|matcher| matches!(matcher.host, HostMatch::Exact(_) | HostMatch::Wildcard(_)));
-        }
+        let entrypoints = labels.list("entrypoints", |name| Ok(name.to_ascii_lowercase()));
+        router.entrypoints = router.check(entrypoints).unwrap_or_else(|| vec![String::new()]);
         router
     }
 
-    /// A refused copy of the router for those host patterns among `matchers` that it lacks.
-    pub(super) fn blocker(&self, mut matchers: Vec<Matcher>, error: Error) -> Option<Self> {
-        matchers.retain(|matcher| matches!(matcher.host, HostMatch::Regex(_)) && !self.matchers.contains(matcher));
-        (self.entrypoints.is_some() && !matchers.is_empty()).then(|| Self {
-            matchers,
-            error: Some(error),
-            ..self.clone()
-        })
-    }
-
-    /// Refuses the router. The first error is kept.
+    /// Refuses the router.
     pub(super) fn fail(&mut self, error: Error) {
-        self.error.get_or_insert(error);
+        self.errors.push(error);
     }
 
     pub(super) fn check<T>(&mut self, result: Result<T>) -> Option<T> {
@@ -69,71 +67,87 @@ impl Router {
 
     /// Whether its own steps keep clients out, or could not be read.
     pub(super) fn may_restrict(&self) -> bool {
-        self.error.is_some() || !Route { middlewares: self.steps.clone(), ..Route::default() }.protection().is_empty()
+        !self.errors.is_empty()
+            || self.entrypoints.iter().any(|name| super::entrypoints::by_name(name).is_err())
+            || self.matchers.iter().any(|matcher| !matcher.conditions.is_empty())
+            || !Route { middlewares: self.steps.clone(), ..Route::default() }.protection().is_empty()
     }
 
     /// The matchers for which it explicitly asks for TLS.
     pub(super) fn tls_matchers(&self) -> &[Matcher] {
-        if self.tls { &self.matchers } else { &[] }
+        if self.tls.is_some() { &self.matchers } else { &[] }
     }
 
-    /// `has_tls_twin`: a router of the same service has the same matcher and `tls`, so one without `tls` is the pair's HTTP half.
-    fn schemes(&self, has_tls_twin: bool) -> Schemes {
-        let Some(entrypoints) = &self.entrypoints else { return Schemes::Both };
-        match (entrypoints.contains(&Schemes::Http), entrypoints.contains(&Schemes::Https)) {
-            _ if self.tls => Schemes::Https,
-            (false, true) => Schemes::Https,
-            (true, false) => Schemes::Http,
-            _ if has_tls_twin => Schemes::Http,
-            (true, true) => Schemes::Both,
-            (false, false) => Schemes::Https,
-        }
-    }
-
-    pub(super) fn add_to(&self, declaration: &mut Declaration, has_tls_twin: impl Fn(&Matcher) -> bool) {
-        if let Some(error) = &self.error {
-            declaration.refuse(error);
-            if self.matchers.is_empty() {
-                declaration.problems.push((self.name.clone(), error.to_string()));
+    pub(super) fn add_to(
+        &self,
+        declaration: &mut Declaration,
+        config: &TraefikConfig,
+        has_tls_twin: impl Fn(&Matcher) -> bool,
+    ) {
+        let subject = format!("router {}", self.name);
+        let count = declaration.routes.len();
+        let mut skipped = Vec::new();
+        for matcher in &self.matchers {
+            let (placements, reasons) = placements(self, matcher, has_tls_twin(matcher), config);
+            skipped.extend(reasons);
+            for placement in placements {
+                let route = self.route(matcher, placement, config, declaration.is_file());
+                let domains =
+                    Vec::from_iter(route.domains.iter().filter(|it| !declaration.domains.contains(it)).cloned());
+                declaration.domains.extend(domains);
+                declaration.routes.push(route);
             }
         }
-        for matcher in &self.matchers {
-            let schemes = self.schemes(has_tls_twin(matcher));
-            declaration.routes.push(DeclaredRoute {
-                route: Route {
-                    matcher: Matcher { schemes, priority: Some(self.priority), ..matcher.clone() },
-                    target: self.backend.as_ref().map(|backend| backend.target.clone()),
-                    sticky: self.backend.as_ref().and_then(|backend| backend.sticky.clone()),
-                    middlewares: self.steps.clone(),
-                    error: self.error.as_ref().map(Error::to_string),
-                    ..Route::default()
-                },
-                // An ACME order would publish a name that may be private.
-                default_tls: schemes != Schemes::Http && self.entrypoints.is_some(),
-                middlewares: self.middleware_names.clone(),
-                backend: self.backend_name.clone(),
-            });
+        let routes = &declaration.routes[count..];
+        let severity = if routes.is_empty() && !self.is_traefik_itself { Severity::Refused } else { Severity::Warning };
+        if routes.is_empty() {
+            skipped.extend(self.errors.iter().cloned());
+            declaration.problems.extend(Error::join(&skipped).map(|message| (self.name.clone(), message)));
+        } else if self.tls_source.is_some() && routes.iter().all(|it| it.route.tls == Tls::Off) {
+            skipped.push(error!("its label skep.routers.NAME.tls has no effect, since it does not serve HTTPS"));
         }
+        declaration.differences.extend(skipped.iter().map(|error| Difference::new(severity, &subject, error)));
     }
-}
 
-/// Entrypoints are defined in Traefik's own configuration, so only their usual names are known.
-pub(super) fn entrypoint(name: &str) -> Result<Schemes> {
-    match name.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
-        "web" | "http" | "insecure" | "webinsecure" => Ok(Schemes::Http),
-        "websecure" | "https" | "secure" | "websecured" => Ok(Schemes::Https),
-        _ => bail!(
-            "the entrypoint {name:?} is unknown, and may be a private port: use web or websecure if the route is public"
-        ),
-    }
-}
-
-/// The port in a label, else the only one that the service publishes.
-pub(super) fn container_port(service: &ServiceInput<'_>, labels: &mut Labels, key: &str) -> Result<u16> {
-    match service.published_targets.split_first() {
-        Some((port, others)) if !labels.values.contains_key(key) && others.iter().all(|other| other == port) => {
-            Ok(*port)
+    fn route(
+        &self,
+        matcher: &Matcher,
+        placement: Placement<'_>,
+        config: &TraefikConfig,
+        is_in_file: bool,
+    ) -> DeclaredRoute {
+        let matcher = Matcher { schemes: placement.schemes, priority: Some(self.priority), ..matcher.clone() };
+        let mut declared = DeclaredRoute {
+            route: Route { matcher, idle_timeout_seconds: self.idle_timeout_seconds, ..Route::default() },
+            router: Some(self.name.clone()),
+            is_traefik_itself: self.is_traefik_itself,
+            errors: [&self.errors[..], &placement.errors, &config.errors].concat(),
+            certificate: placement.certificate,
+            assumes_https: placement.assumes_https,
+            ..DeclaredRoute::default()
+        };
+        if let Some(redirect) = placement.redirect {
+            let to = Redirect::Https(redirect.port);
+            declared.route.middlewares = vec![Middleware::Redirect { to, permanent: redirect.permanent }];
+            return declared;
         }
-        _ => labels.required(key, values::port).map_err(|error| error!("{error}: set it to the container's port")),
+        if placement.schemes != Schemes::Http {
+            let tls = placement.tls.cloned().unwrap_or_default();
+            let restriction = config.tls_options.restriction(&tls);
+            declared.blocks_host = restriction.is_some();
+            declared.errors.extend(restriction.cloned().or(config.tls_options.check_defined(&tls, is_in_file).err()));
+            if placement.certificate == CertificateNeed::Public {
+                declared.domains = tls.domains;
+            }
+            declared.route.tls = self.tls_source.clone().unwrap_or_default();
+        }
+        declared.route.middlewares = self.steps.clone();
+        DeclaredRoute {
+            entrypoint_middlewares: placement.middlewares.to_vec(),
+            middlewares: self.middleware_names.clone(),
+            backend: self.backend.clone(),
+            backend_name: self.backend_name.clone(),
+            ..declared
+        }
     }
 }

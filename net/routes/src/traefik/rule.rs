@@ -2,23 +2,28 @@
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::pattern::{expand_template, go_regex, is_template};
+use super::expression::Logic;
+use super::pattern::{expand_template, is_template, translate};
+use super::request_rule;
 use crate::error::{Error, Result, bail, error};
 use crate::path::normalize_escapes;
-use crate::{HostMatch, Matcher, PathMatch, values};
+use crate::{Condition, HostMatch, Matcher, PathMatch, RequestTest, compile_regex, values};
 
 const ALTERNATIVES_MAX: usize = 256;
 /// For one alternative. The complement of one IPv6 address has 129.
 const NETWORKS_MAX: usize = 1024;
+/// For one alternative, besides its host, path and networks.
+const CONDITIONS_MAX: usize = 32;
 
 /// How the arguments of a condition are read.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Syntax {
     /// Literal text with `{name:regex}`, as in Traefik 1 and 2.
     Templates,
     /// Regular expressions for `HostRegexp`, and literal paths, as in Traefik 3.
     Regexes,
     /// Each argument has the only meaning in which it can match. A plain name in `HostRegexp` has two, and gets the narrower.
+    #[default]
     Unknown,
 }
 
@@ -32,7 +37,11 @@ pub(super) struct Rule {
 
 impl Rule {
     pub(super) fn any() -> Self {
-        Self { matchers: vec![Matcher::default()], error: None }
+        Self::one(Matcher::default())
+    }
+
+    fn one(matcher: Matcher) -> Self {
+        Self { matchers: vec![matcher], error: None }
     }
 
     fn unsupported(error: Error) -> Self {
@@ -48,19 +57,25 @@ impl Rule {
             let networks: Result<Vec<_>> = arguments.iter().map(|text| values::network(text)).collect();
             return networks.map_or_else(Self::unsupported, Self::clients);
         }
+        if lower.starts_with("header") || lower.starts_with("query") {
+            let rule = |test| checked_test(test).map_or_else(Self::unsupported, Self::one);
+            let all = |tests: Vec<_>| tests.into_iter().map(rule).fold(Self::any(), Self::and);
+            return request_rule::tests(&lower, arguments, syntax).map_or_else(Self::unsupported, all);
+        }
         let alternative = |text: &String| {
             let matcher = match lower.as_str() {
                 "host" | "hostheader" => values::host(text).map(host),
                 "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => values::host(text).map(host),
-                "hostregexp" => host_regex(text, has_template(&lower, text)).map(HostMatch::Regex).map(host),
-                "path" if has_template(&lower, text) => path_template(text, "$").map(path),
+                "hostregexp" => host_regex(text, has_template(&lower, text)),
+                "path" if has_template(&lower, text) => path_template(text, "$"),
                 "path" => values::path(text).map(PathMatch::Exact).map(path),
-                "pathprefix" if has_template(&lower, text) => path_template(text, "").map(path),
+                "pathprefix" if has_template(&lower, text) => path_template(text, ""),
                 "pathprefix" if text == "/" => Ok(Matcher::default()),
                 "pathprefix" => values::path_prefix(text).map(PathMatch::Prefix).map(path),
-                "pathregexp" => path_regex(text).map(path),
+                "pathregexp" => path_regex(text),
+                "method" => checked_test(RequestTest::Method(text.to_ascii_uppercase())),
                 _ => Err(error!(
-                    "the matcher {name:?} is not supported: use Host, HostRegexp, Path, PathPrefix, PathRegexp or ClientIP"
+                    "the matcher {name:?} is not supported: use Host, Path, PathPrefix, Method, Header, Query or ClientIP"
                 )),
             };
             match matcher {
@@ -84,7 +99,28 @@ impl Rule {
         Self { matchers: Vec::from_iter(matcher), error: None }
     }
 
-    pub(super) fn or(mut self, other: Self) -> Self {
+    fn other_clients(excluded: &[IpNet]) -> Self {
+        let everyone = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
+        Self::clients(everyone.into_iter().flat_map(|network| subtract(network, excluded)).collect())
+    }
+
+    /// The requests that fail one of the matcher's conditions.
+    fn complement(Matcher { host, path, clients, mut conditions, .. }: Matcher) -> Self {
+        conditions.extend((host != HostMatch::Any).then(|| required(RequestTest::Host(host))));
+        conditions.extend((path != PathMatch::Any).then(|| required(RequestTest::Path(path))));
+        let opposite = |Condition { test, negated }| match (test, negated) {
+            (RequestTest::Host(host @ (HostMatch::Exact(_) | HostMatch::Wildcard(_))), true) => {
+                Matcher { host, ..Matcher::default() }
+            }
+            (test, _) => Matcher { conditions: vec![Condition { test, negated: !negated }], ..Matcher::default() },
+        };
+        let others = if clients.is_empty() { Self::default() } else { Self::other_clients(&clients) };
+        conditions.into_iter().map(opposite).map(Self::one).fold(others, Self::or)
+    }
+}
+
+impl Logic for Rule {
+    fn or(mut self, other: Self) -> Self {
         self.error = self.error.or(other.error);
         for matcher in other.matchers {
             if !self.matchers.contains(&matcher) {
@@ -97,7 +133,7 @@ impl Rule {
         self
     }
 
-    pub(super) fn and(self, other: Self) -> Self {
+    fn and(self, other: Self) -> Self {
         let mut product = Self { matchers: Vec::new(), error: self.error.or(other.error) };
         if self.matchers.len() * other.matchers.len() > ALTERNATIVES_MAX {
             let has_hosts = self.matchers.iter().all(|matcher| matcher.host != HostMatch::Any);
@@ -112,22 +148,34 @@ impl Rule {
         product
     }
 
-    pub(super) fn negate(self) -> Self {
+    fn negate(self) -> Self {
         if let Some(error) = self.error {
             return Self::unsupported(error);
         }
-        let mut excluded = Vec::new();
-        for matcher in self.matchers {
-            if matcher.host != HostMatch::Any || matcher.path != PathMatch::Any || matcher.clients.is_empty() {
-                return Self::unsupported(error!(
-                    "only ClientIP can be negated: give the excluded requests a router of higher priority"
-                ));
-            }
-            excluded.extend(matcher.clients);
-        }
-        let everyone = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
-        Self::clients(everyone.into_iter().flat_map(|network| subtract(network, &excluded)).collect())
+        self.matchers.into_iter().map(Self::complement).fold(Self::any(), Self::and)
     }
+}
+
+fn required(test: RequestTest) -> Condition {
+    Condition { test, negated: false }
+}
+
+/// Validates a test. A pattern that is too large for a route's host or path stays a condition, which has a higher limit.
+fn checked_test(test: RequestTest) -> Result<Matcher> {
+    let mut matcher = Matcher::default();
+    match test {
+        RequestTest::Host(HostMatch::Regex(text)) if compile_regex(&text).is_ok() => {
+            matcher.host = HostMatch::Regex(text)
+        }
+        RequestTest::Path(PathMatch::Regex(text)) if compile_regex(&text).is_ok() => {
+            matcher.path = PathMatch::Regex(text)
+        }
+        test => {
+            test.regex()?;
+            matcher.conditions.push(required(test));
+        }
+    }
+    Ok(matcher)
 }
 
 fn too_many() -> Error {
@@ -163,53 +211,50 @@ fn without_port(host: &str) -> &str {
     host.rsplit_once(':').filter(|(_, port)| values::is_digits(port)).map_or(host, |(name, _)| name)
 }
 
-fn host_regex(text: &str, is_template: bool) -> Result<String> {
+fn host_regex(text: &str, is_template: bool) -> Result<Matcher> {
+    let matcher = |regex: &str| checked_test(RequestTest::Host(HostMatch::Regex(translate(regex))));
     if text.is_empty() || !text.is_ascii() {
         bail!("HostRegexp needs an expression in ASCII: write international names in Punycode");
     }
     if is_template {
         // A request's host is compared without these.
         let text = without_port(text).trim_end_matches('.');
-        return go_regex(&format!("(?i)^{}$", expand_template(text, "[^.]+", str::to_ascii_lowercase)?));
+        return matcher(&format!("(?i)^{}$", expand_template(text, "[^.]+", str::to_ascii_lowercase)?));
     }
-    go_regex(text)
+    matcher(text)
 }
 
-fn path_template(text: &str, end: &str) -> Result<PathMatch> {
+fn path_template(text: &str, end: &str) -> Result<Matcher> {
     if !text.starts_with('/') {
         bail!("the path {text:?} must start with a slash");
     }
     path_regex(&format!("^{}{end}", expand_template(text, "[^/]+", normalize_escapes)?))
 }
 
-fn path_regex(text: &str) -> Result<PathMatch> {
+fn path_regex(text: &str) -> Result<Matcher> {
     if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic()) {
         bail!("{c:?} never matches, because paths are compared percent-encoded: encode it");
     }
-    go_regex(text).map(PathMatch::Regex)
+    checked_test(RequestTest::Path(PathMatch::Regex(translate(text))))
 }
 
-/// `None` if no request matches both. Where one matcher cannot hold both conditions, it keeps one and sets `error`.
+/// `None` if no request matches both. Above a limit, it matches too much and sets `error`.
 fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matcher> {
-    let mut inexact = |what: &str| {
-        error.get_or_insert_with(|| {
-            error!("a {what} pattern cannot be combined with another {what} by &&: write one expression")
-        });
-    };
+    let mut more = b.conditions.clone();
     let host = match (&a.host, &b.host) {
         (HostMatch::Any, host) | (host, HostMatch::Any) => host,
         (a, b) if a == b => a,
         (HostMatch::Exact(_), HostMatch::Exact(_)) => return None,
-        (_, host @ HostMatch::Exact(_)) | (host, _) => {
-            inexact("host");
+        (other, host @ HostMatch::Exact(_)) | (host, other) => {
+            more.push(required(RequestTest::Host(other.clone())));
             host
         }
     };
     let path = match (&a.path, &b.path) {
         (PathMatch::Any, path) | (path, PathMatch::Any) => path,
         (a, b) if a == b => a,
-        (PathMatch::Regex(_), path) | (path, PathMatch::Regex(_)) => {
-            inexact("path");
+        (other @ PathMatch::Regex(_), path) | (path, other @ PathMatch::Regex(_)) => {
+            more.push(required(RequestTest::Path(other.clone())));
             path
         }
         (PathMatch::Prefix(prefix), path @ (PathMatch::Prefix(text) | PathMatch::Exact(text)))
@@ -220,11 +265,20 @@ fn intersect(a: &Matcher, b: &Matcher, error: &mut Option<Error>) -> Option<Matc
         }
         _ => return None,
     };
-    let clients = match (a.clients.as_slice(), b.clients.as_slice()) {
+    let mut clients = match (a.clients.as_slice(), b.clients.as_slice()) {
         ([], clients) | (clients, []) => clients.to_vec(),
         (a, b) => Some(without_subnets(within(a, b).chain(within(b, a)).collect())).filter(|both| !both.is_empty())?,
     };
-    Some(Matcher { host: host.clone(), path: path.clone(), clients, ..Matcher::default() })
+    let mut conditions = a.conditions.clone();
+    conditions.extend(more.into_iter().filter(|condition| !a.conditions.contains(condition)));
+    if conditions.len() > CONDITIONS_MAX || clients.len() > 2 * NETWORKS_MAX {
+        error.get_or_insert_with(|| {
+            error!("the rule joins more than {CONDITIONS_MAX} conditions, or too many networks: simplify it")
+        });
+        conditions.truncate(CONDITIONS_MAX);
+        clients.clear();
+    }
+    Some(Matcher { host: host.clone(), path: path.clone(), clients, conditions, ..Matcher::default() })
 }
 
 /// Sorts networks, and drops those that another contains.

@@ -1,12 +1,14 @@
 //! The labels of Traefik 1: `traefik.port`, `traefik.frontend`, `traefik.backend`, and segments (`traefik.NAME.port`).
 
+use super::expression::{Logic, check_length};
 use super::labels::{Labels, list};
 use super::middlewares::{add_prefix, replace_path, steps};
 use super::pattern::go_regex;
-use super::router::{Router, container_port, entrypoint};
+use super::router::Router;
 use super::rule::{Rule, Syntax};
-use super::rule_parser::check_length;
-use crate::declaration::Backend;
+use super::services::{container_port, server_scheme, task_tls};
+use super::{TraefikConfig, entrypoints};
+use crate::declaration::{Backend, HostHeader};
 use crate::error::{Result, bail, error};
 use crate::{Middleware, Redirect, Rewrite, Schemes, ServiceInput, StickyCookie, Target, values};
 
@@ -16,11 +18,11 @@ pub(super) fn restriction(labels: &Labels) -> Option<&String> {
 }
 
 /// One router for each segment, or one if there are none. Labels outside the segments are their defaults.
-pub(super) fn read(service: &ServiceInput<'_>, mut labels: Labels) -> Vec<Router> {
+pub(super) fn read(service: &ServiceInput<'_>, mut labels: Labels, config: &TraefikConfig) -> Vec<Router> {
     let is_default = |key: &String| matches!(key.split('.').next(), Some("port" | "protocol" | "frontend" | "backend"));
     let has_frontend = |labels: &Labels| labels.values.keys().any(|key| key.starts_with("frontend."));
-    let values = labels.values.extract_if(.., |key, _| is_default(key)).collect();
-    let defaults = Labels { prefix: labels.prefix.clone(), values };
+    let mut defaults = labels.sibling(labels.prefix.clone());
+    defaults.values = labels.values.extract_if(.., |key, _| is_default(key)).collect();
     let mut segments = labels.children();
     segments.retain(|(_, segment)| segment.values.keys().any(is_default));
     for (_, segment) in &mut segments {
@@ -34,19 +36,22 @@ pub(super) fn read(service: &ServiceInput<'_>, mut labels: Labels) -> Vec<Router
     segments
         .into_iter()
         .filter(|(_, labels)| has_frontend(labels))
-        .map(|(name, labels)| router(service, &name, labels))
+        .map(|(name, labels)| router(service, &name, labels, config))
         .collect()
 }
 
-fn router(service: &ServiceInput<'_>, name: &str, mut labels: Labels) -> Router {
+fn router(service: &ServiceInput<'_>, name: &str, mut labels: Labels, config: &TraefikConfig) -> Router {
     let mut frontend = labels.subtree("frontend");
     let mut modifiers = Vec::new();
     let mut router = Router::new(name, &mut frontend, |text| rule(text, &mut modifiers));
+    router.is_v1 = true;
+    let passes_host = router.check(frontend.optional("passhostheader", values::boolean)).flatten();
+    let host_header = if passes_host == Some(false) { HostHeader::Task } else { HostHeader::Client };
     for steps in [frontend_steps(frontend), steps("buffering", labels.subtree("backend.buffering")), Ok(modifiers)] {
         let steps = router.check(steps).unwrap_or_default();
         router.steps.extend(steps);
     }
-    router.backend = router.check(backend(service, labels));
+    router.backend = router.check(backend(service, labels, host_header, config));
     router
 }
 
@@ -102,7 +107,6 @@ fn condition(text: &str, modifiers: &mut Vec<Middleware>) -> Result<Rule> {
 fn frontend_steps(mut frontend: Labels) -> Result<Vec<Middleware>> {
     let section = |kind: &str, labels: Labels| if labels.is_empty() { Ok(Vec::new()) } else { steps(kind, labels) };
     rename_old_labels(&mut frontend)?;
-    frontend.accept_default("passhostheader", "true");
     frontend.accept_default("passtlscert", "false");
     frontend.accept_default("whitelist.usexforwardedfor", "false");
     frontend.accept_default("ratelimit.extractorfunc", "client.ip");
@@ -143,7 +147,7 @@ fn rename_old_labels(frontend: &mut Labels) -> Result<()> {
 }
 
 fn redirect(mut labels: Labels) -> Result<Vec<Middleware>> {
-    let to = labels.optional("entrypoint", |name| match entrypoint(name)? {
+    let to = labels.optional("entrypoint", |name| match entrypoints::by_name(name)? {
         Schemes::Https => Ok(Redirect::Https(None)),
         _ => bail!("only a redirect to https is supported"),
     })?;
@@ -157,9 +161,16 @@ fn redirect(mut labels: Labels) -> Result<Vec<Middleware>> {
     Ok(Vec::from_iter(to.map(|to| Middleware::Redirect { to, permanent })))
 }
 
-fn backend(service: &ServiceInput<'_>, mut labels: Labels) -> Result<Backend> {
+fn backend(
+    service: &ServiceInput<'_>,
+    mut labels: Labels,
+    host_header: HostHeader,
+    config: &TraefikConfig,
+) -> Result<Backend> {
     let port = container_port(service, &mut labels, "port")?;
-    let protocol = labels.optional("protocol", values::protocol)?.unwrap_or_default();
+    let scheme = labels.optional("protocol", server_scheme)?.unwrap_or_default();
+    let tls = scheme.has_tls.then(|| task_tls(config, "", None, &mut Labels::default())).transpose();
+    let tls = tls.map_err(|error| labels.error("protocol", error))?;
     let mut balancer = labels.subtree("backend.loadbalancer");
     let name = balancer.optional("stickiness.cookiename", values::cookie_name)?;
     let sticky = (balancer.flag("stickiness")? || balancer.flag("sticky")?).then(|| StickyCookie {
@@ -167,7 +178,11 @@ fn backend(service: &ServiceInput<'_>, mut labels: Labels) -> Result<Backend> {
         attributes: "Path=/; HttpOnly".to_owned(),
     });
     labels.values.remove("backend");
-    labels.ignore(&["weight", "backend.healthcheck", "backend.responseforwarding"]);
+    balancer.no_effect(&["method", "stickiness"], "the proxy has its own balancing and cookie attributes");
+    labels.no_effect(&["weight"], "the proxy spreads requests over all tasks");
+    labels.no_effect(&["backend.healthcheck"], "give the service a health check of its own");
+    labels.not_needed(&["backend.responseforwarding"], "responses are passed on at once");
     labels.finish()?;
-    Ok(Backend { target: Target { service_id: service.id.to_owned(), port, protocol }, sticky })
+    let target = Target { service_id: service.id.to_owned(), port, protocol: scheme.protocol, tls };
+    Ok(Backend { target, host: None, sticky, host_header })
 }

@@ -1,123 +1,157 @@
-//! The labels of Traefik 2 and 3, below `traefik.http`.
+//! The routers, middlewares and services of Traefik 2 and 3, in labels or in files.
 
 use super::labels::{Labels, reference};
-use super::router::{Router, container_port};
+use super::router::Router;
 use super::rule::Syntax;
-use super::{middlewares, rule_parser};
-use crate::declaration::Backend;
+use super::services::backend;
+use super::tls::RouterTls;
+use super::{TraefikConfig, middlewares, rule_parser, template};
 use crate::error::{Result, bail, error};
-use crate::{Declaration, ServiceInput, StickyCookie, Target, values};
+use crate::{Declaration, HostMatch, Matcher, RequestTest, ServiceInput, Tls, spec, values};
 
-/// Adds the middlewares and Traefik services to the declaration, and returns the routers.
-pub(super) fn read(service: &ServiceInput<'_>, http: &mut Labels, declaration: &mut Declaration) -> Vec<Router> {
-    for (name, labels) in http.subtree("middlewares").children() {
-        let definition = middlewares::definition(labels).inspect_err(|error| declaration.refuse(error));
-        declaration.middlewares.insert(name, definition);
-    }
-    for (name, labels) in http.subtree("services").children() {
-        let backend = backend(service, labels).inspect_err(|error| declaration.refuse(error));
-        declaration.backends.insert(name, backend);
-    }
-    let routers = http.subtree("routers").children().into_iter().flat_map(|(name, mut labels)| {
-        let rule = labels.values.get("rule").cloned().unwrap_or_default();
-        let declared = labels.optional("rulesyntax", rule_syntax).map(Option::flatten);
-        let syntax = declared.clone().ok().flatten().unwrap_or_else(|| rule_parser::detect_syntax(&rule));
-        let mut router = Router::new(&name, &mut labels, |text| rule_parser::parse(text, syntax));
-        router.check(declared);
-        let tls = read_tls(&mut router, labels.subtree("tls"));
-        let backend = choose_backend(&mut router, &mut labels, service, declaration);
-        router.middleware_names = router.check(labels.list("middlewares", reference)).unwrap_or_default();
-        labels.ignore(&["observability"]);
-        router.check(tls.and(backend).and(labels.finish()));
-        let blocker = (syntax == Syntax::Unknown).then(|| block_ambiguous_hosts(&router, &rule, &labels)).flatten();
-        std::iter::once(router).chain(blocker)
-    });
-    routers.collect()
+const DEFAULT_RULE: &str = "Host(`{{ .Name }}`)";
+
+pub(super) struct Reader<'a> {
+    /// `None` for files.
+    pub(super) service: Option<&'a ServiceInput<'a>>,
+    pub(super) config: &'a TraefikConfig,
 }
 
-fn rule_syntax(text: &str) -> Result<Option<Syntax>> {
-    match text {
-        "v2" => Ok(Some(Syntax::Templates)),
-        "v3" => Ok(Some(Syntax::Regexes)),
-        "default" => Ok(None),
-        _ => bail!("{text:?} is neither v2 nor v3"),
+impl Reader<'_> {
+    /// Adds the middlewares and Traefik services to the declaration, and returns the routers. `extra` has the labels below `skep`.
+    pub(super) fn read(&self, labels: &mut Labels, mut extra: Labels, declaration: &mut Declaration) -> Vec<Router> {
+        for (name, labels) in labels.subtree("http.middlewares").children() {
+            declaration.middlewares.insert(name, middlewares::definition(labels));
+        }
+        for (name, labels) in labels.subtree("http.services").children() {
+            let backend = backend(self.service, labels, extra.subtree(&format!("services.{name}")), self.config);
+            declaration.backends.insert(name, backend);
+        }
+        let mut sections = labels.subtree("http.routers").children();
+        if let Some(service) = self.service.filter(|_| sections.is_empty() && declaration.backends.len() == 1) {
+            let name = template::normalize(service.name).to_ascii_lowercase();
+            if self.config.provider.default_rule.is_some() {
+                let section = labels.subtree(&format!("http.routers.{name}"));
+                sections.push((name, section));
+            } else {
+                labels.note("http.routers", format!("skep adds no default router for the host {name}"));
+            }
+        }
+        let mut routers = Vec::new();
+        for (name, labels) in sections {
+            routers.extend(self.router(&name, labels, extra.subtree(&format!("routers.{name}")), declaration));
+        }
+        for (_, unused) in ["routers", "services"].into_iter().flat_map(|key| extra.subtree(key).children()) {
+            unused.warn("", "the labels below traefik.http define nothing of this name");
+        }
+        routers
     }
+
+    /// The router, and possibly a second one that blocks hosts.
+    fn router(&self, name: &str, mut labels: Labels, extra: Labels, declaration: &Declaration) -> Vec<Router> {
+        let defaulted = self.apply_default_rule(&mut labels);
+        let rule = labels.values.get("rule").cloned().unwrap_or_default();
+        let declared = labels.optional("rulesyntax", rule_parser::syntax);
+        // Traefik's default syntax does not apply to its default rule.
+        let inherited = if defaulted == Ok(true) { Syntax::Unknown } else { self.config.syntax };
+        let syntax = match declared.clone().ok().flatten().unwrap_or(inherited) {
+            Syntax::Unknown if self.config.syntax != Syntax::Unknown && defaulted != Ok(true) => Syntax::Regexes,
+            Syntax::Unknown => rule_parser::detect_syntax(&rule),
+            known => known,
+        };
+        let mut router = Router::new(name, &mut labels, |text| rule_parser::parse(text, syntax));
+        router.check(defaulted);
+        router.check(declared);
+        if self.config.syntax != Syntax::Unknown {
+            router.check(rule_parser::check_calls(&rule, syntax).map_err(|error| labels.error("rule", error)));
+        }
+        router.tls = router.check(RouterTls::read(labels.subtree("tls"))).unwrap_or_else(|| Some(RouterTls::default()));
+        router.middleware_names = router.check(labels.list("middlewares", reference)).unwrap_or_default();
+        labels.not_needed(&["observability"], "the access log and the metrics cover all routes");
+        for result in [
+            self.choose_backend(&mut router, &mut labels, declaration),
+            read_extra(&mut router, extra),
+            labels.finish(),
+        ] {
+            router.check(result);
+        }
+        let blocker = (syntax == Syntax::Unknown).then(|| block_ambiguous_hosts(&mut router, &rule, &labels)).flatten();
+        std::iter::once(router).chain(blocker).collect()
+    }
+
+    /// Returns whether the router needed it. It is unknown without the static configuration.
+    fn apply_default_rule(&self, labels: &mut Labels) -> Result<bool> {
+        let is_needed = self.config.resolvers.is_some() && labels.values.get("rule").is_none_or(String::is_empty);
+        let Some(service) = self.service.filter(|_| is_needed) else { return Ok(false) };
+        let rule = template::render(self.config.provider.default_rule.as_deref().unwrap_or(DEFAULT_RULE), service)?;
+        labels.values.insert("rule".to_owned(), rule);
+        Ok(true)
+    }
+
+    fn choose_backend(&self, router: &mut Router, labels: &mut Labels, declaration: &Declaration) -> Result<()> {
+        let named = labels.optional("service", |name| {
+            router.is_traefik_itself = name != "noop@internal" && name.ends_with("@internal");
+            if name == "noop@internal" { Ok(None) } else { reference(name).map(Some) }
+        })?;
+        let Some(service) = self.service else {
+            router.backend_name = named.ok_or_else(|| labels.error("service", error!("it is missing: name one")))?;
+            return Ok(());
+        };
+        // Traefik gives a service without such labels one that is named after it.
+        let implicit = template::normalize(service.name).to_ascii_lowercase();
+        let is_implicit = |name: &String| name.trim_end_matches("@swarm") == implicit;
+        match (named, declaration.backends.len()) {
+            (Some(name), count) if count > 0 || !name.as_ref().is_some_and(is_implicit) => router.backend_name = name,
+            (_, 0) => {
+                let labels = labels.sibling(format!("traefik.http.services.{implicit}"));
+                router.backend = Some(backend(self.service, labels, Labels::default(), self.config)?);
+            }
+            (_, 1) => router.backend_name = declaration.backends.keys().next().cloned(),
+            _ => return Err(labels.error("service", error!("the labels define several Traefik services: name one"))),
+        }
+        Ok(())
+    }
+}
+
+/// Reads `skep.routers.NAME`. Traefik would reject these options below its own prefix.
+fn read_extra(router: &mut Router, mut extra: Labels) -> Result<()> {
+    router.idle_timeout_seconds = extra.optional("idle-timeout", spec::seconds)?;
+    router.tls_source = extra.optional("tls", |text| {
+        let source = spec::tls_source(text)?;
+        let fits = |matcher: &Matcher| match &matcher.host {
+            HostMatch::Exact(name) => source != Tls::Acme || !values::is_address(name),
+            HostMatch::Wildcard(_) => true,
+            HostMatch::Any | HostMatch::Regex(_) => false,
+        };
+        if source == Tls::Off {
+            bail!("to serve only HTTP, give the router only that entrypoint");
+        }
+        if !router.matchers.iter().all(fits) {
+            bail!("the rule names no host for this certificate: use Host, or --proxy-fallback-cert");
+        }
+        Ok(source)
+    })?;
+    extra.finish()
 }
 
 /// Blocks the hosts that a rule matches only in Traefik 3. Serving them could avoid another router's password, and leaving them to
 /// other routers could avoid this one's.
-fn block_ambiguous_hosts(router: &Router, rule: &str, labels: &Labels) -> Option<Router> {
+fn block_ambiguous_hosts(router: &mut Router, rule: &str, labels: &Labels) -> Option<Router> {
     let error = error!(
         "a plain name in HostRegexp is one host in Traefik 2, and every host that contains it in Traefik 3: use Host, or set \
          rulesyntax to v2 or v3"
     );
-    router.blocker(rule_parser::parse(rule, Syntax::Regexes).ok()?.matchers, labels.error("rule", error))
-}
-
-fn read_tls(router: &mut Router, mut tls: Labels) -> Result<()> {
-    router.tls = tls.is_enabled()?;
-    tls.values.retain(|key, _| key != "certresolver" && !key.starts_with("domains["));
-    // What is left includes `options`, which may require client certificates.
-    tls.finish()
-}
-
-fn choose_backend(
-    router: &mut Router,
-    labels: &mut Labels,
-    service: &ServiceInput<'_>,
-    declaration: &Declaration,
-) -> Result<()> {
-    let named = labels
-        .optional("service", |name| if name == "noop@internal" { Ok(None) } else { reference(name).map(Some) })?;
-    // Traefik gives a service without such labels one that is named after it.
-    let implicit = service.name.to_ascii_lowercase().replace('_', "-");
-    match (named, declaration.backends.len()) {
-        (Some(name), count) if count > 0 || name.as_ref() != Some(&implicit) => router.backend_name = name,
-        (_, 0) => {
-            let labels = Labels { prefix: format!("traefik.http.services.{implicit}"), ..Labels::default() };
-            router.backend = Some(backend(service, labels)?);
-        }
-        (_, 1) => router.backend_name = declaration.backends.keys().next().cloned(),
-        _ => return Err(labels.error("service", error!("the labels define several Traefik services: name one"))),
+    let mut matchers = rule_parser::parse(rule, Syntax::Regexes).ok()?.matchers;
+    matchers.retain(|matcher| !router.matchers.contains(matcher));
+    let tests_host = |matcher: &Matcher| matcher.conditions.iter().any(|it| matches!(it.test, RequestTest::Host(_)));
+    // Under a negation, the narrower meaning gives the wider router.
+    if matchers.iter().any(tests_host) {
+        router.fail(labels.error("rule", error.clone()));
     }
-    Ok(())
-}
-
-fn backend(service: &ServiceInput<'_>, mut labels: Labels) -> Result<Backend> {
-    let mut balancer = labels.subtree("loadbalancer");
-    labels.finish()?;
-    balancer.ignore(&["healthcheck", "passivehealthcheck", "responseforwarding", "strategy", "server.weight"]);
-    balancer.accept_default("passhostheader", "true");
-    let port = container_port(service, &mut balancer, "server.port");
-    let protocol = balancer.optional("server.scheme", values::protocol)?.unwrap_or_default();
-    let sticky = sticky(service, balancer.subtree("sticky"))?;
-    balancer.finish()?;
-    Ok(Backend { target: Target { service_id: service.id.to_owned(), port: port?, protocol }, sticky })
-}
-
-fn sticky(service: &ServiceInput<'_>, mut labels: Labels) -> Result<Option<StickyCookie>> {
-    if !labels.is_enabled()? || labels.optional("cookie", values::boolean)? == Some(false) {
-        return Ok(None);
-    }
-    let path = |text: &str| Ok(values::path(text)?.replace(';', "%3B"));
-    let same_site =
-        |text: &str| match ["None", "Lax", "Strict"].into_iter().find(|known| known.eq_ignore_ascii_case(text)) {
-            Some(value) => Ok(format!("SameSite={value}")),
-            None => bail!("{text:?} is not none, lax or strict"),
-        };
-    let name = labels.optional("cookie.name", values::cookie_name)?;
-    let mut attributes = vec![format!("Path={}", labels.optional("cookie.path", path)?.as_deref().unwrap_or("/"))];
-    let domain = labels.optional("cookie.domain", |text| values::host_name(text.trim_start_matches('.')))?;
-    attributes.extend(domain.map(|domain| format!("Domain={domain}")));
-    let max_age = labels.optional("cookie.maxage", values::number::<i64>)?.filter(|seconds| *seconds != 0);
-    attributes.extend(max_age.map(|seconds| format!("Max-Age={}", seconds.max(0))));
-    attributes.extend(labels.flag("cookie.httponly")?.then(|| "HttpOnly".to_owned()));
-    attributes.extend(labels.optional("cookie.samesite", same_site)?);
-    // The proxy adds it over HTTPS.
-    labels.ignore(&["cookie.secure"]);
-    labels.finish()?;
-    Ok(Some(StickyCookie {
-        name: name.unwrap_or_else(|| values::default_cookie_name(service.name)),
-        attributes: attributes.join("; "),
-    }))
+    matchers.retain(|matcher| matches!(matcher.host, HostMatch::Regex(_)) || tests_host(matcher));
+    (!matchers.is_empty()).then(|| {
+        let mut blocker = Router { matchers, ..router.clone() };
+        blocker.fail(labels.error("rule", error));
+        blocker
+    })
 }

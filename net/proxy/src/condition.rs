@@ -1,0 +1,161 @@
+//! A route's conditions on the method, the headers and the query, and its further or negated hosts and paths.
+
+use http::header::{CONNECTION, COOKIE, UPGRADE};
+use http::request::Parts;
+use http::{HeaderValue, Version};
+use regex::Regex;
+use skep_routes::{Condition, HostMatch, Matcher, PathMatch, RequestTest, ValueMatch, normalize_path};
+
+use crate::guard::{Difference, Guard};
+use crate::middleware::CompileError;
+use crate::path::{decode, fold};
+use crate::route::Lookup;
+
+#[derive(Clone)]
+pub(crate) struct Conditions(Vec<Compiled>);
+
+#[derive(Clone)]
+struct Compiled {
+    test: RequestTest,
+    negated: bool,
+    regex: Option<Regex>,
+    /// For a test of the path.
+    guard: Option<Guard>,
+}
+
+impl Conditions {
+    pub(crate) fn new(conditions: &[Condition]) -> Result<Self, CompileError> {
+        let mut compiled = Vec::new();
+        for Condition { test, negated } in conditions.iter().cloned() {
+            let guard = match &test {
+                RequestTest::Path(path) => {
+                    Some(Guard::new(&Matcher { path: path.clone(), ..Matcher::default() }, negated)?)
+                }
+                _ => None,
+            };
+            compiled.push(Compiled { regex: test.regex()?, test, negated, guard });
+        }
+        Ok(Self(compiled))
+    }
+
+    /// Whether two requests for one host and path can differ, as when a header must hold a token.
+    pub(crate) fn select_clients(&self) -> bool {
+        self.0.iter().any(|it| !matches!(it.test, RequestTest::Host(_) | RequestTest::Path(_)))
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &PathMatch> {
+        self.0.iter().filter_map(|it| if let RequestTest::Path(path) = &it.test { Some(path) } else { None })
+    }
+
+    pub(crate) fn match_head(&self, head: &Parts) -> bool {
+        self.0.iter().all(|it| it.holds_for_head(head))
+    }
+
+    pub(crate) fn match_location(&self, lookup: Lookup<'_>) -> bool {
+        self.0.iter().all(|it| it.holds_at(lookup.host, lookup.path))
+    }
+
+    /// As [`Guard::compare`]. An exception from a restricted route applies only in its exact spelling.
+    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded: &str) -> Option<Difference> {
+        self.0.iter().try_fold(Difference::Spelling, |difference, it| match &it.guard {
+            Some(guard) if !it.negated => Some(difference.max(guard.compare(lookup.path, folded)?)),
+            _ => it.holds_at(lookup.host, &normalize_path(lookup.path)).then_some(difference),
+        })
+    }
+
+    /// The excluded paths that a server could take this reading for.
+    pub(crate) fn excluded_spellings(&self, reading: &str) -> Vec<String> {
+        let folded = fold(reading);
+        let mut spellings = Vec::new();
+        for it in self.0.iter().filter(|it| it.negated) {
+            let (RequestTest::Path(path), Some(guard)) = (&it.test, &it.guard) else { continue };
+            match (path, guard.compare(reading, &folded)) {
+                (_, None) => {}
+                (PathMatch::Segments(text) | PathMatch::Prefix(text) | PathMatch::Exact(text), _) => {
+                    spellings.push(text.clone())
+                }
+                (_, Some(_)) => {
+                    let forms = [reading, &folded, folded.trim_end_matches('/')];
+                    spellings.extend(
+                        forms.map(|form| normalize_path(form).into_owned()).into_iter().filter(|form| it.finds(form)),
+                    );
+                }
+            }
+        }
+        spellings
+    }
+}
+
+impl Compiled {
+    fn finds(&self, text: &str) -> bool {
+        self.regex.as_ref().is_some_and(|regex| regex.is_match(text))
+    }
+
+    fn holds_at(&self, host: &str, path: &str) -> bool {
+        let passes = match &self.test {
+            RequestTest::Host(HostMatch::Any) | RequestTest::Path(PathMatch::Any) => true,
+            RequestTest::Host(HostMatch::Exact(name)) => host == name,
+            RequestTest::Host(HostMatch::Wildcard(domain)) => host.split_once('.').is_some_and(|it| it.1 == domain),
+            RequestTest::Host(HostMatch::Regex(_)) => self.finds(host),
+            RequestTest::Path(PathMatch::Exact(text)) => path == text,
+            RequestTest::Path(PathMatch::Prefix(text)) => path.starts_with(text),
+            RequestTest::Path(PathMatch::Segments(text)) => {
+                path.strip_prefix(text).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            }
+            RequestTest::Path(PathMatch::Regex(_)) => self.finds(path),
+            RequestTest::Method(_) | RequestTest::Header(..) | RequestTest::Query(..) | RequestTest::FirstQuery(..) => {
+                return true;
+            }
+        };
+        passes != self.negated
+    }
+
+    fn holds_for_head(&self, head: &Parts) -> bool {
+        let fits = |expected: &ValueMatch, value: &str| match expected {
+            ValueMatch::Any => true,
+            ValueMatch::Exact(text) => value == text,
+            ValueMatch::Regex(_) => self.finds(value),
+        };
+        let passes = match &self.test {
+            RequestTest::Method(method) => head.method.as_str() == method,
+            RequestTest::Header(name, expected) => any_header(head, name, |value| fits(expected, value)),
+            RequestTest::Query(name, expected) => query_values(head, name).any(|value| fits(expected, &value)),
+            RequestTest::FirstQuery(name, expected) => {
+                query_values(head, name).next().is_some_and(|value| fits(expected, &value))
+            }
+            RequestTest::Host(_) | RequestTest::Path(_) => return true,
+        };
+        passes != self.negated
+    }
+}
+
+/// Tests a header's values as the task would receive them.
+fn any_header(head: &Parts, name: &str, test: impl Fn(&str) -> bool) -> bool {
+    let is_connection_option = |name: &str| {
+        let mut options =
+            head.headers.get_all(CONNECTION).iter().flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
+        options.any(|option| option.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
+    };
+    let mut values = head.headers.get_all(name).iter().map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
+    if name == CONNECTION {
+        is_connection_option("upgrade") && head.headers.contains_key(UPGRADE) && test("Upgrade")
+    } else if name == COOKIE && head.version == Version::HTTP_2 {
+        head.headers.contains_key(COOKIE) && test(&Vec::from_iter(values).join("; "))
+    } else {
+        // A client cannot remove the headers that the proxy sets.
+        let is_passed_on = name == UPGRADE || name == "x-real-ip" || name.starts_with("x-forwarded-");
+        (is_passed_on || !is_connection_option(name)) && values.any(|value| test(&value))
+    }
+}
+
+/// As in Traefik, a semicolon separates too, and a parameter with an invalid escape does not count.
+fn query_values(head: &Parts, name: &str) -> impl Iterator<Item = String> {
+    let unescape = |text: &str| {
+        let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+        text.split('%').skip(1).all(is_escape).then(|| decode(&text.replace('+', " ")).into_owned())
+    };
+    head.uri.query().unwrap_or_default().split(['&', ';']).filter(|pair| !pair.is_empty()).filter_map(move |pair| {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        if unescape(key)? == name { unescape(value) } else { None }
+    })
+}

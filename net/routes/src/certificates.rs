@@ -1,0 +1,79 @@
+//! Chooses the source of each host's certificate. An ACME order publishes the name, so something must ask for it.
+
+use std::collections::{BTreeMap, HashSet};
+
+use crate::conflicts::Claims;
+use crate::declaration::{CertificateNeed, DeclaredRoute};
+use crate::{Context, Declaration, HostMatch, Tls, values};
+
+pub(crate) struct Sources<'a> {
+    claims: &'a Claims<'a>,
+    context: &'a Context,
+    /// The hosts and wildcards for which a route or a router's `tls.domains` allows an order.
+    public: HashSet<&'a HostMatch>,
+}
+
+impl<'a> Sources<'a> {
+    pub(crate) fn new(services: &[&'a Declaration], claims: &'a Claims<'a>, context: &'a Context) -> Self {
+        let routes = services.iter().flat_map(|service| &service.routes);
+        let hosts = routes.filter(|it| it.certificate == CertificateNeed::Public).map(|it| &it.route.matcher.host);
+        let domains = services.iter().flat_map(|service| &service.domains);
+        Self { claims, context, public: hosts.chain(domains).collect() }
+    }
+
+    /// Adds the certificates that a route needs, and returns their source.
+    pub(crate) fn add_route(&self, declared: &DeclaredRoute, certificates: &mut BTreeMap<String, Tls>) -> Tls {
+        let host = &declared.route.matcher.host;
+        let mut source = self.add(host, certificates);
+        if source == Tls::Off && !matches!(host, HostMatch::Exact(_)) {
+            for domain in &declared.domains {
+                // A secret is checked against the host of each route that names it, and a pattern would fail that check.
+                if let tls @ (Tls::Acme | Tls::Internal) = self.add(domain, certificates) {
+                    source = tls;
+                }
+            }
+        }
+        source
+    }
+
+    /// Adds a host's certificate, if it can have one.
+    pub(crate) fn add(&self, host: &HostMatch, certificates: &mut BTreeMap<String, Tls>) -> Tls {
+        let source = self.source(host);
+        if source != Tls::Off {
+            certificates.insert(host.to_string(), source.clone());
+        }
+        source
+    }
+
+    fn source(&self, host: &HostMatch) -> Tls {
+        if let Some(named) = self.claims.named_source(host) {
+            return named.clone();
+        }
+        let is_held = || self.context.acme_hosts.contains(&host.to_string());
+        let default = values::default_tls(host);
+        match host {
+            HostMatch::Exact(name) => {
+                let above =
+                    name.split_once('.').map(|(_, domain)| self.source(&HostMatch::Wildcard(domain.to_owned())));
+                match above {
+                    Some(source @ (Tls::Secret(_) | Tls::Acme)) => source,
+                    _ if default != Tls::Acme || self.public.contains(host) || is_held() => default,
+                    _ if self.context.has_fallback_certificate => Tls::Off,
+                    _ => Tls::Internal,
+                }
+            }
+            HostMatch::Wildcard(domain)
+                if default == Tls::Off && self.public.contains(host) && (self.has_dns(domain) || is_held()) =>
+            {
+                Tls::Acme
+            }
+            _ => default,
+        }
+    }
+
+    fn has_dns(&self, name: &str) -> bool {
+        self.context.dns_domains.iter().any(|domain| {
+            domain.is_empty() || name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+        })
+    }
+}

@@ -1,0 +1,71 @@
+//! The conditions of a route beyond one host, one path and the client's address.
+
+use regex::{Regex, RegexBuilder};
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::{HostMatch, PathMatch, compile_regex};
+
+const REGEX_LENGTH_MAX: usize = 2048;
+/// Enough for `.{1,1000}`, the longest repetition that Traefik accepts.
+const REGEX_MEMORY_MAX: usize = 2 << 20;
+
+/// A test that a request must pass, or fail.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Condition {
+    /// What is tested.
+    pub test: RequestTest,
+    /// The request must fail the test.
+    pub negated: bool,
+}
+
+/// A test of one part of a request.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum RequestTest {
+    /// Of its host name.
+    Host(HostMatch),
+    /// Of its normalised path.
+    Path(PathMatch),
+    /// It has this method.
+    Method(String),
+    /// One of the values of the header with this lower-case name matches.
+    Header(String, ValueMatch),
+    /// One of the decoded values of this query parameter matches.
+    Query(String, ValueMatch),
+    /// The first decoded value of this query parameter matches.
+    FirstQuery(String, ValueMatch),
+}
+
+/// A condition on the value of a header or a query parameter.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ValueMatch {
+    /// Every value.
+    Any,
+    /// This value.
+    Exact(String),
+    /// Values in which this regular expression is found.
+    Regex(String),
+}
+
+impl RequestTest {
+    /// Compiles its regular expression, which may need more memory than [`compile_regex`] allows.
+    ///
+    /// # Errors
+    /// It is invalid or too large.
+    pub fn regex(&self) -> Result<Option<Regex>> {
+        let (Self::Host(HostMatch::Regex(text))
+        | Self::Path(PathMatch::Regex(text))
+        | Self::Header(_, ValueMatch::Regex(text))
+        | Self::Query(_, ValueMatch::Regex(text))
+        | Self::FirstQuery(_, ValueMatch::Regex(text))) = self
+        else {
+            return Ok(None);
+        };
+        let large = || RegexBuilder::new(text).size_limit(REGEX_MEMORY_MAX).nest_limit(64).build().ok();
+        compile_regex(text)
+            .or_else(|error| (text.len() <= REGEX_LENGTH_MAX).then(large).flatten().ok_or(error))
+            .map(Some)
+    }
+}

@@ -1,0 +1,47 @@
+//! What skep does differently from Traefik with the same labels and configuration.
+
+use std::fmt::{self, Display, Formatter};
+
+use serde::Serialize;
+
+/// One difference.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Difference {
+    /// The service with the labels; empty for Traefik's own configuration.
+    pub service_id: String,
+    /// A router, a middleware, a label or an option.
+    pub subject: String,
+    /// How much it matters.
+    pub severity: Severity,
+    /// What differs, and the remedy if there is one.
+    pub message: String,
+}
+
+/// How much a [`Difference`] matters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Nothing needs to be done.
+    Note,
+    /// Clients may notice it, but the applications are served with all their protection.
+    Warning,
+    /// A router is not served.
+    Refused,
+}
+
+impl Difference {
+    /// The service is filled in when the declarations are resolved.
+    pub(crate) fn new(severity: Severity, subject: impl Display, message: impl Display) -> Self {
+        Self { service_id: String::new(), subject: subject.to_string(), severity, message: message.to_string() }
+    }
+}
+
+impl Display for Severity {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Note => "note",
+            Self::Warning => "warning",
+            Self::Refused => "refused",
+        })
+    }
+}

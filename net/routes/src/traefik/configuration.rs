@@ -1,0 +1,137 @@
+//! Traefik's own configuration: its static options, and what its file provider defines.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::entrypoints::{self, Entrypoint};
+use super::labels::{Labels, TEXT};
+use super::provider::Provider;
+use super::rule::Syntax;
+use super::services::Transport;
+use super::tls::TlsOptions;
+use super::{add_routers, report_other_protocols, rule_parser, v2};
+use crate::error::{Error, Result};
+use crate::{Declaration, Difference, Severity};
+
+/// The ID and the name under which the routers of Traefik's files are listed, as if they were a service's.
+pub const FILE_PROVIDER: &str = "@file";
+
+/// Static options that do not concern routers. `route check` reports them.
+const OPERATION: &[&str] = &[
+    "accesslog",
+    "api",
+    "configfile",
+    "experimental",
+    "global",
+    "hub",
+    "log",
+    "metrics",
+    "pilot",
+    "ping",
+    "providers.file",
+    "tracing",
+];
+
+/// Traefik's own configuration. The default stands for one that is unknown.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct TraefikConfig {
+    /// Empty if they are unknown.
+    pub(super) entrypoints: BTreeMap<String, Entrypoint>,
+    pub(super) provider: Provider,
+    pub(super) syntax: Syntax,
+    /// `None` without static options.
+    pub(super) resolvers: Option<BTreeSet<String>>,
+    /// The default is under `""`.
+    pub(super) transports: BTreeMap<String, Result<Transport>>,
+    pub(super) tls_options: TlsOptions,
+    /// They refuse every router.
+    pub(super) errors: Vec<Error>,
+    /// What the files define, and the differences of the whole configuration.
+    pub(crate) file: Declaration,
+}
+
+impl std::fmt::Debug for TraefikConfig {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("TraefikConfig").finish_non_exhaustive()
+    }
+}
+
+impl TraefikConfig {
+    /// Reads options such as `entrypoints.web.address` and `http.middlewares.auth.basicauth.users`, in the syntax of labels.
+    /// [`resolve_with`](crate::resolve_with) reports what is invalid or unsupported.
+    pub fn parse(static_options: &BTreeMap<String, String>, dynamic_options: &BTreeMap<String, String>) -> Self {
+        let mut config = Self::default();
+        let mut file = Declaration::named(FILE_PROVIDER, FILE_PROVIDER);
+        let root = Labels::default();
+        let (options, is_unique) = root.collect("", static_options);
+        let (mut dynamic, is_dynamic_unique) = root.collect("", dynamic_options);
+        config.errors.extend(is_unique.and(is_dynamic_unique).err());
+        if !options.is_empty() {
+            config.read_static(options);
+        }
+        // Sections without content.
+        for key in ["http", "http.routers", "http.middlewares", "http.services", "http.serverstransports", "tls"] {
+            dynamic.values.remove(key);
+        }
+        config.tls_options = TlsOptions::read(dynamic.subtree("tls.options"));
+        for (name, section) in dynamic.subtree("http.serverstransports").children() {
+            config.transports.entry(name).or_insert_with(|| Transport::read(section));
+        }
+        report_other_protocols(&mut dynamic, &mut file);
+        let routers = v2::Reader { service: None, config: &config }.read(&mut dynamic, Labels::default(), &mut file);
+        add_routers(&routers, &config, &mut file);
+        // `route check` reports these.
+        dynamic.ignore(&["tls.certificates", "tls.stores"]);
+        let errors = config.errors.iter().cloned().chain(dynamic.finish().err());
+        file.differences.extend(errors.map(|error| Difference::new(Severity::Refused, "configuration", error)));
+        for (name, entrypoint) in &config.entrypoints {
+            let refusal =
+                |error| Difference::new(Severity::Refused, format!("entrypoint {}", name.escape_debug()), error);
+            file.differences.extend(entrypoint.errors.iter().map(refusal));
+        }
+        file.differences.extend(root.take_differences());
+        file.sort_routes();
+        Self { file, ..config }
+    }
+
+    fn read_static(&mut self, mut options: Labels) {
+        options.ignore(OPERATION);
+        let results = [
+            default_syntax(&mut options).map(|syntax| self.syntax = syntax),
+            entrypoints::read(&mut options).map(|all| self.entrypoints = all),
+            Provider::read(&mut options).map(|provider| self.provider = provider),
+        ];
+        self.errors.extend(results.into_iter().filter_map(Result::err));
+        let mut transport = options.subtree("serverstransport");
+        // Traefik 1 has it at the top.
+        transport.values.extend(options.values.remove_entry("insecureskipverify"));
+        self.transports.insert(String::new(), Transport::read(transport));
+        let resolvers = self.resolvers.insert(BTreeSet::new());
+        for (name, mut section) in options.subtree("certificatesresolvers").children() {
+            if section.subtree("tailscale").is_empty() {
+                resolvers.insert(name);
+            } else {
+                section.warn("tailscale", "skep gets certificates only by ACME");
+            }
+        }
+        options.not_needed(&["providers.providersthrottleduration"], "changes apply at once");
+        for (_, provider) in options.subtree("providers").children() {
+            provider.warn("", "skep reads only the labels of swarm services, and imported files");
+        }
+        for (_, section) in options.children() {
+            section.warn("", "skep has no such option");
+        }
+    }
+}
+
+fn default_syntax(options: &mut Labels) -> Result<Syntax> {
+    let version = options.optional("skep.version", TEXT)?;
+    let has = |start: &str| options.values.keys().any(|key| key.starts_with(start));
+    let of_version = match version.as_deref() {
+        Some("1" | "2") => Syntax::Templates,
+        Some("3") => Syntax::Regexes,
+        _ if has("providers.swarm") => Syntax::Regexes,
+        _ if has("providers.docker.swarmmode") => Syntax::Templates,
+        _ => Syntax::Unknown,
+    };
+    Ok(options.optional("core.defaultrulesyntax", rule_parser::syntax)?.unwrap_or(of_version))
+}

@@ -1,0 +1,177 @@
+//! Traefik's entrypoints: which of them the proxy's two listeners replace, and what they add to their routers.
+
+use std::collections::BTreeMap;
+
+use super::labels::{Labels, TEXT, reference};
+use super::tls::{RouterTls, report_parameters};
+use crate::error::{Error, Result, bail, error};
+use crate::{Schemes, values};
+
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Entrypoint {
+    /// `None` for a private or additional port.
+    pub(super) listener: Option<Schemes>,
+    pub(super) is_default: bool,
+    pub(super) redirect: Option<Redirection>,
+    pub(super) middlewares: Vec<String>,
+    pub(super) tls: Option<RouterTls>,
+    /// A semicolon does not separate query parameters.
+    pub(super) encodes_semicolons: bool,
+    /// They refuse all of its routers.
+    pub(super) errors: Vec<Error>,
+}
+
+/// A redirect to HTTPS, for the requests of all routers up to a priority.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Redirection {
+    pub(super) port: Option<u16>,
+    pub(super) permanent: bool,
+    pub(super) priority: i64,
+}
+
+/// The listener that an entrypoint's name usually stands for.
+pub(super) fn by_name(name: &str) -> Result<Schemes> {
+    match name.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
+        "web" | "http" | "insecure" | "webinsecure" => Ok(Schemes::Http),
+        "websecure" | "https" | "secure" | "websecured" => Ok(Schemes::Https),
+        _ => bail!(
+            "the entrypoint {name:?} is unknown, and may be a private port: give Traefik's static configuration to \
+             `skep route import`, or use web or websecure if the route is public"
+        ),
+    }
+}
+
+pub(super) fn read(options: &mut Labels) -> Result<BTreeMap<String, Entrypoint>> {
+    let defaults = options.list("defaultentrypoints", |name| Ok(name.to_ascii_lowercase()))?;
+    let mut all = options.subtree("entrypoints");
+    all.accept_default("", "true");
+    all.optional::<()>("", |_| bail!("write each option as entrypoints.NAME.OPTION"))?;
+    let mut sections = all.children();
+    let listeners = assign_listeners(&mut sections)?;
+    let mut entrypoints = BTreeMap::new();
+    for (name, mut section) in sections {
+        let listener = listeners.get(&name).copied();
+        let mut entrypoint = Entrypoint { listener, is_default: defaults.contains(&name), ..Entrypoint::default() };
+        entrypoint.is_default |= section.flag("asdefault")?;
+        if listener.is_some() {
+            entrypoint.read_options(section, &listeners);
+        } else {
+            section.warn("", "it is not served, since it is not port 80 or 443 of all addresses");
+        }
+        entrypoints.insert(name, entrypoint);
+    }
+    if entrypoints.values().all(|it| !it.is_default) {
+        entrypoints.values_mut().for_each(|it| it.is_default = it.listener.is_some());
+    }
+    Ok(entrypoints)
+}
+
+/// Gives each listener to the entrypoint with the best claim to it.
+fn assign_listeners(sections: &mut [(String, Labels)]) -> Result<BTreeMap<String, Schemes>> {
+    let by_port = |port: Option<u16>| match port? {
+        80 => Some(Schemes::Http),
+        443 => Some(Schemes::Https),
+        _ => None,
+    };
+    let mut claims = Vec::new();
+    for (name, section) in sections {
+        let address = section.optional("address", TEXT)?.unwrap_or_default().to_ascii_lowercase();
+        let published = section.optional("publishedport", values::number::<u16>)?;
+        let (host, port) = address.trim_end_matches("/tcp").rsplit_once(':').unwrap_or((&address, ""));
+        let is_public = matches!(host, "" | "0.0.0.0" | "[::]") && published != Some(0);
+        let guesses = [by_port(published), by_port(port.parse().ok()), by_name(name).ok()];
+        let best = guesses.into_iter().enumerate().find_map(|(rank, listener)| Some((rank, listener?)));
+        if let Some((rank, listener)) = best.filter(|(rank, _)| !port.ends_with("/udp") && (is_public || *rank == 0)) {
+            let other_port = published.or(port.parse().ok()).filter(|port| by_port(Some(*port)).is_none());
+            claims.push(((other_port.is_some(), rank), listener, other_port, &*name, &*section));
+        }
+    }
+    let mut listeners = BTreeMap::new();
+    for (listener, flag) in [(Schemes::Http, "--proxy-http-port"), (Schemes::Https, "--proxy-https-port")] {
+        let rivals = claims.iter().filter(|claim| claim.1 == listener);
+        let Some((rank, _, port, name, section)) = rivals.clone().min_by_key(|claim| claim.0) else { continue };
+        if rivals.filter(|claim| claim.0 == *rank).count() > 1 {
+            return Err(
+                section.error("", error!("another entrypoint may be the public one: set publishedPort on that"))
+            );
+        }
+        if let Some(port) = port {
+            section.warn("", format!("its routers move from port {port} to the port that {flag} sets"));
+        }
+        listeners.insert((*name).clone(), listener);
+    }
+    Ok(listeners)
+}
+
+impl Entrypoint {
+    fn read_options(&mut self, mut section: Labels, listeners: &BTreeMap<String, Schemes>) {
+        // `route check` turns the last two into flags of `swarm update`.
+        section.ignore(&["", "forwardedheaders", "proxyprotocol"]);
+        section.accept_default("http", "true");
+        section.accept_default("http.sanitizepath", "true");
+        section.accept_default("http.underscoreheadersstrategy", "keep");
+        section
+            .values
+            .retain(|key, value| !key.starts_with("http.encodedcharacters") || values::boolean(value) != Ok(true));
+        section.not_needed(&["reuseport", "allowacmebypass", "observability", "udp"], "it concerns Traefik itself");
+        section.no_effect(&["http3", "enablehttp3"], "the proxy speaks HTTP/1.1 and HTTP/2");
+        section.no_effect(&["http2", "http.maxheaderbytes"], "the proxy's limits are fixed");
+        section.no_effect(&["transport"], "set a router's timeout with the label skep.routers.NAME.idle-timeout");
+        section.no_effect(&["http.sanitizepath"], "paths are always normalised for routing");
+        section.no_effect(&["compress"], "use a compress middleware");
+        let results = [
+            section.list("http.middlewares", reference).map(|names| self.middlewares = names),
+            section.flag("http.encodequerysemicolons").map(|flag| self.encodes_semicolons = flag),
+            RouterTls::read(section.subtree("http.tls")).map(|tls| self.tls = tls),
+            self.read_v1_tls(section.subtree("tls")),
+            self.read_redirect(section.subtree("http.redirections.entrypoint"), "to", listeners),
+            self.read_redirect(section.subtree("redirect"), "entrypoint", listeners),
+            section.finish(),
+        ];
+        if self.encodes_semicolons {
+            section.warn("http.encodequerysemicolons", "queries reach the tasks unchanged");
+        }
+        self.errors = results.into_iter().filter_map(Result::err).collect();
+    }
+
+    fn read_v1_tls(&mut self, mut tls: Labels) -> Result<()> {
+        if !tls.is_empty() {
+            self.tls = Some(RouterTls::default());
+        }
+        tls.ignore(&[""]);
+        report_parameters(&mut tls);
+        tls.no_effect(
+            &["certificates", "defaultcertificate"],
+            "put the certificate in a secret for --proxy-fallback-cert",
+        );
+        tls.finish()
+    }
+
+    /// `key` names the destination: `to`, or `entrypoint` in Traefik 1, whose redirects are temporary by default.
+    fn read_redirect(&mut self, mut section: Labels, key: &str, listeners: &BTreeMap<String, Schemes>) -> Result<()> {
+        if section.is_empty() {
+            return Ok(());
+        }
+        let port = section.required(key, |to| match to.strip_prefix(':') {
+            _ if self.listener != Some(Schemes::Http) => {
+                bail!("only HTTP can be redirected: use a redirectregex middleware")
+            }
+            Some(port) => Ok(Some(values::port(port)?).filter(|port| *port != 443)),
+            None if listeners.get(&to.to_ascii_lowercase()) == Some(&Schemes::Https) => Ok(None),
+            None => bail!("{to:?} is not the entrypoint on port 443: name that, or write :PORT"),
+        })?;
+        section.accept_default("scheme", "https");
+        let permanent = section.optional("permanent", values::boolean)?.unwrap_or(key == "to");
+        let priority = section.optional("priority", values::number)?.unwrap_or(i64::MAX - 1);
+        if !permanent || port.is_some() {
+            section.warn(
+                "",
+                "a router that is not on this entrypoint is redirected permanently, to the proxy's HTTPS port",
+            );
+        }
+        // As for any router, 0 stands for the length of the rule.
+        let priority = if priority == 0 { "HostRegexp(`^.+$`)".len() as i64 } else { priority };
+        self.redirect = Some(Redirection { port, permanent, priority });
+        section.finish()
+    }
+}

@@ -1,0 +1,144 @@
+//! Decides on which listeners a router is served, and what its entrypoints add there.
+
+use super::TraefikConfig;
+use super::entrypoints::{Entrypoint, Redirection, by_name};
+use super::router::Router;
+use super::tls::RouterTls;
+use crate::declaration::CertificateNeed;
+use crate::error::{Error, error};
+use crate::{HostMatch, Matcher, RequestTest, Schemes};
+
+/// A router on one listener, or on both.
+#[derive(Default)]
+pub(super) struct Placement<'a> {
+    pub(super) schemes: Schemes,
+    pub(super) tls: Option<&'a RouterTls>,
+    pub(super) certificate: CertificateNeed,
+    pub(super) middlewares: &'a [String],
+    /// It answers instead of the router.
+    pub(super) redirect: Option<Redirection>,
+    /// Nothing says that Traefik served it over HTTPS.
+    pub(super) assumes_https: bool,
+    pub(super) errors: Vec<Error>,
+}
+
+/// The placements of one alternative of the router's rule, and the reasons for the entrypoints that have none.
+///
+/// `has_tls_twin`: a router of the same service has the same matcher and `tls`, so one without `tls` is the pair's HTTP half.
+pub(super) fn placements<'a>(
+    router: &'a Router,
+    matcher: &Matcher,
+    has_tls_twin: bool,
+    config: &'a TraefikConfig,
+) -> (Vec<Placement<'a>>, Vec<Error>) {
+    let names = &router.entrypoints;
+    if config.entrypoints.is_empty() {
+        return match names.iter().map(|name| by_name(name)).collect::<Result<Vec<_>, _>>() {
+            Ok(listeners) => (vec![guess(router, &listeners, has_tls_twin, config)], Vec::new()),
+            Err(error) => block(matcher, vec![error]),
+        };
+    }
+    let undefined = names.iter().filter(|name| !config.entrypoints.contains_key(*name));
+    let mut skipped =
+        Vec::from_iter(undefined.map(|name| {
+            error!("the imported configuration has no entrypoint {name:?}: correct the name, or import it")
+        }));
+    if !names.is_empty() && skipped.len() == names.len() {
+        return block(matcher, skipped);
+    }
+    let (mut http, mut https, mut mismatch) = (None, None, None);
+    for (name, entrypoint) in &config.entrypoints {
+        if !(names.contains(name) || (names.is_empty() && entrypoint.is_default)) {
+            continue;
+        }
+        let placement = on_entrypoint(router, matcher, entrypoint, config);
+        match (entrypoint.listener, placement.schemes) {
+            (None, _) => skipped.push(error!(
+                "the entrypoint {name:?} is not port 80 or 443 of all addresses: publish the service's port, or import \
+                 the entrypoint with publishedPort if it is public"
+            )),
+            (Some(Schemes::Http), Schemes::Http) => http = Some(placement),
+            (Some(Schemes::Https), Schemes::Https) => https = Some(placement),
+            (_, Schemes::Http) => mismatch = Some(error!("the router has no TLS on the HTTPS port: set tls=true")),
+            _ => mismatch = Some(error!("the router has TLS on the HTTP port: give it the entrypoint on port 443")),
+        }
+    }
+    let all = match (http, https) {
+        // A route for HTTPS redirects in this way by itself.
+        (Some(Placement { redirect: Some(Redirection { port: None, permanent: true, .. }), .. }), Some(https)) => {
+            vec![https]
+        }
+        (http, https) => Vec::from_iter(http.into_iter().chain(https)),
+    };
+    skipped.extend(mismatch.filter(|_| all.is_empty()));
+    if all.is_empty() && skipped.is_empty() {
+        skipped
+            .push(error!("no entrypoint is port 80 or 443 of all addresses: import the public one with publishedPort"));
+    }
+    (all, skipped)
+}
+
+/// For a router on unknown entrypoints. It gets no certificate, since an ACME order would publish a name that may be private.
+fn block<'a>(matcher: &Matcher, errors: Vec<Error>) -> (Vec<Placement<'a>>, Vec<Error>) {
+    match matcher.host {
+        // A catch-all for a private port must not block other hosts on the public ones.
+        HostMatch::Any | HostMatch::Regex(_) => (Vec::new(), errors),
+        _ => (vec![Placement { schemes: Schemes::Both, errors, ..Placement::default() }], Vec::new()),
+    }
+}
+
+fn on_entrypoint<'a>(
+    router: &'a Router,
+    matcher: &Matcher,
+    entrypoint: &'a Entrypoint,
+    config: &TraefikConfig,
+) -> Placement<'a> {
+    let tls = router.tls.as_ref().or(entrypoint.tls.as_ref());
+    let mut errors = entrypoint.errors.clone();
+    let mut tests = matcher.conditions.iter().map(|it| &it.test);
+    if entrypoint.encodes_semicolons
+        && tests.any(|it| matches!(it, RequestTest::Query(..) | RequestTest::FirstQuery(..)))
+    {
+        errors.push(error!("Query cannot be combined with the entrypoint's encodeQuerySemicolons: remove one"));
+    }
+    // The TLS section of a refused entrypoint may have been unreadable.
+    let is_https = tls.is_some() || (entrypoint.listener == Some(Schemes::Https) && !entrypoint.errors.is_empty());
+    Placement {
+        schemes: if is_https { Schemes::Https } else { Schemes::Http },
+        tls,
+        certificate: tls.map_or(CertificateNeed::None, |tls| certificate(router, tls, config)),
+        middlewares: &entrypoint.middlewares,
+        redirect: entrypoint.redirect.filter(|redirect| router.priority <= redirect.priority),
+        assumes_https: false,
+        errors,
+    }
+}
+
+/// Without the static configuration, an HTTPS entrypoint is taken to have TLS and a resolver.
+fn guess<'a>(router: &'a Router, listeners: &[Schemes], has_tls_twin: bool, config: &TraefikConfig) -> Placement<'a> {
+    let tls = router.tls.as_ref();
+    let schemes = match (listeners.contains(&Schemes::Http), listeners.contains(&Schemes::Https)) {
+        _ if tls.is_some() => Schemes::Https,
+        (false, true) => Schemes::Https,
+        (true, false) => Schemes::Http,
+        _ if has_tls_twin => Schemes::Http,
+        (true, true) => Schemes::Both,
+        (false, false) => Schemes::Https,
+    };
+    let certificate = match tls {
+        Some(tls) => certificate(router, tls, config),
+        None if schemes == Schemes::Http => CertificateNeed::None,
+        None => CertificateNeed::Public,
+    };
+    let assumes_https = schemes == Schemes::Https && tls.is_none() && listeners.is_empty();
+    Placement { schemes, tls, certificate, assumes_https, ..Placement::default() }
+}
+
+fn certificate(router: &Router, tls: &RouterTls, config: &TraefikConfig) -> CertificateNeed {
+    let exists = |name: &String| config.resolvers.as_ref().is_none_or(|all| all.contains(name));
+    if router.is_v1 || tls.resolver.as_ref().is_some_and(exists) {
+        CertificateNeed::Public
+    } else {
+        CertificateNeed::Private
+    }
+}

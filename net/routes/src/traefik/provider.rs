@@ -1,0 +1,72 @@
+//! The options of Traefik's swarm provider: which services it exposes, and the rule of a router without one.
+
+use super::expression::evaluate;
+use super::labels::{Labels, TEXT};
+use super::pattern::translate;
+use crate::error::{Result, bail, error};
+use crate::{ServiceInput, compile_regex, values};
+
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Provider {
+    needs_enable_label: bool,
+    constraints: Option<String>,
+    /// The constraints of Traefik 1: a pattern, and whether one of the service's tags must match it.
+    tags: Vec<(String, bool)>,
+    pub(super) default_rule: Option<String>,
+}
+
+impl Provider {
+    pub(super) fn read(options: &mut Labels) -> Result<Self> {
+        let mut tags = options.list("constraints", tag_constraint)?;
+        tags.extend(options.list("docker.constraints", tag_constraint)?);
+        let mut sections =
+            ["providers.swarm", "providers.docker", "docker"].into_iter().map(|key| options.subtree(key));
+        let mut section = sections.find(|section| !section.is_empty()).unwrap_or_default();
+        let provider = Self {
+            needs_enable_label: section.optional("exposedbydefault", values::boolean)? == Some(false),
+            constraints: section.optional("constraints", TEXT)?,
+            tags,
+            default_rule: section.optional("defaultrule", TEXT)?,
+        };
+        section.ignore(&["", "swarmmode"]);
+        let connection = ["endpoint", "tls", "username", "password", "httpclienttimeout", "network", "usebindportip"];
+        let polling = ["watch", "refreshseconds", "swarmmoderefreshseconds", "allowemptyservices"];
+        section.not_needed(&[&connection[..], &polling].concat(), "the proxy learns of tasks from the swarm itself");
+        section.no_effect(&["domain"], "a frontend needs a rule");
+        section.finish()?;
+        Ok(provider)
+    }
+
+    /// Why Traefik does not read the service's labels, if it does not.
+    pub(super) fn exclusion(&self, service: &ServiceInput<'_>, is_enabled: bool) -> Result<Option<&'static str>> {
+        if self.needs_enable_label && !is_enabled {
+            return Ok(Some("exposedByDefault is false, and traefik.enable is not set"));
+        }
+        let matches = self.matches(service).map_err(|error| error.context("the provider's constraints"))?;
+        Ok((!matches).then_some("the provider's constraints exclude the service"))
+    }
+
+    fn matches(&self, service: &ServiceInput<'_>) -> Result<bool> {
+        let label = |key: &str| service.labels.get(key).map_or("", String::as_str);
+        for (pattern, is_required) in &self.tags {
+            let regex = compile_regex(pattern)?;
+            if label("traefik.tags").split(',').any(|tag| !tag.is_empty() && regex.is_match(tag.trim())) != *is_required
+            {
+                return Ok(false);
+            }
+        }
+        let Some(constraints) = &self.constraints else { return Ok(true) };
+        let (matches, trailing) = evaluate(constraints, |name, arguments| match (name, arguments) {
+            ("Label", [key, value]) => Ok(label(key) == value),
+            ("LabelRegex", [key, regex]) => Ok(compile_regex(&translate(regex))?.is_match(label(key))),
+            _ => bail!("use Label or LabelRegex, with a key and a value"),
+        })?;
+        trailing.map_or(Ok(matches), Err)
+    }
+}
+
+fn tag_constraint(text: &str) -> Result<(String, bool)> {
+    let glob = text.strip_prefix("tag==").or_else(|| text.strip_prefix("tag!="));
+    let glob = glob.ok_or_else(|| error!("{text:?} is neither tag==NAME nor tag!=NAME"))?;
+    Ok((format!("^{}$", regex::escape(glob).replace(r"\*", ".*")), text.starts_with("tag==")))
+}

@@ -1,0 +1,92 @@
+//! The part of Go's templates that default rules use.
+
+use super::expression::check_length;
+use crate::ServiceInput;
+use crate::error::{Error, Result, bail, error};
+
+const DEPTH_MAX: usize = 8;
+
+/// Traefik's form of a name: letters and digits, with one hyphen for everything between them.
+pub(super) fn normalize(name: &str) -> String {
+    Vec::from_iter(name.split(|c: char| !c.is_alphanumeric()).filter(|part| !part.is_empty())).join("-")
+}
+
+pub(super) fn render(template: &str, service: &ServiceInput<'_>) -> Result<String> {
+    check_length(template)?;
+    let mut text = String::new();
+    let mut action = Action { rest: template, service };
+    while let Some((literal, rest)) = action.rest.split_once("{{") {
+        action.rest = rest;
+        text.extend([literal, &action.pipeline("}}", 0)?]);
+        check_length(&text)?;
+    }
+    Ok(text + action.rest)
+}
+
+fn unsupported() -> Error {
+    error!(
+        "defaultRule may use only .Name, index .Labels, normalize, lower, default, replace, trimPrefix and trimSuffix: \
+         give the router a rule"
+    )
+}
+
+struct Action<'a> {
+    rest: &'a str,
+    service: &'a ServiceInput<'a>,
+}
+
+impl Action<'_> {
+    fn accept(&mut self, token: &str) -> bool {
+        self.rest = self.rest.trim_start();
+        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn pipeline(&mut self, end: &str, depth: usize) -> Result<String> {
+        let mut value = self.command(None, depth)?;
+        while self.accept("|") {
+            value = self.command(Some(value), depth)?;
+        }
+        if self.accept(end) { Ok(value) } else { Err(unsupported()) }
+    }
+
+    fn command(&mut self, piped: Option<String>, depth: usize) -> Result<String> {
+        let text = self.rest.trim_start();
+        let (function, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_alphabetic).count());
+        self.rest = rest;
+        let is_label = function == "index" && self.accept(".Labels");
+        let mut arguments = Vec::new();
+        while let Some(argument) = self.operand(depth)? {
+            arguments.push(argument);
+        }
+        arguments.extend(piped);
+        let value = match (function, arguments.as_slice()) {
+            ("", [text]) => text.clone(),
+            (_, [key]) if is_label => self.service.labels.get(key).cloned().unwrap_or_default(),
+            ("normalize", [text]) => normalize(text),
+            ("lower", [text]) => text.to_lowercase(),
+            ("default", [default, text]) => if text.is_empty() { default } else { text }.clone(),
+            ("replace", [old, new, text]) => text.replace(old, new),
+            ("trimPrefix", [prefix, text]) => text.strip_prefix(prefix).unwrap_or(text).to_owned(),
+            ("trimSuffix", [suffix, text]) => text.strip_suffix(suffix).unwrap_or(text).to_owned(),
+            _ => return Err(unsupported()),
+        };
+        check_length(&value).map(|()| value)
+    }
+
+    fn operand(&mut self, depth: usize) -> Result<Option<String>> {
+        if depth > DEPTH_MAX {
+            bail!("defaultRule is nested more than {DEPTH_MAX} deep: give the router a rule");
+        }
+        if self.accept("(") {
+            return self.pipeline(")", depth + 1).map(Some);
+        }
+        if self.accept(".Name") {
+            return Ok(Some(normalize(self.service.name)));
+        }
+        let Some(quote) = ["\"", "`"].into_iter().find(|quote| self.accept(quote)) else { return Ok(None) };
+        let (text, rest) =
+            self.rest.split_once(quote).filter(|(text, _)| !text.contains('\\')).ok_or_else(unsupported)?;
+        self.rest = rest;
+        Ok(Some(text.to_owned()))
+    }
+}

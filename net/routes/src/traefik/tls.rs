@@ -1,0 +1,95 @@
+//! The `tls` section of a router or an entrypoint, and the TLS options that it names.
+
+use std::collections::BTreeMap;
+
+use super::labels::{Labels, TEXT};
+use crate::error::{Error, Result, bail, error};
+use crate::{HostMatch, values};
+
+const FIXED_PARAMETERS: &str = "the proxy speaks TLS 1.2 and 1.3 with its own ciphers";
+
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct RouterTls {
+    pub(super) resolver: Option<String>,
+    pub(super) domains: Vec<HostMatch>,
+    /// `None` for the default options.
+    options: Option<String>,
+}
+
+impl RouterTls {
+    /// `None` if TLS is off.
+    pub(super) fn read(mut labels: Labels) -> Result<Option<Self>> {
+        let is_enabled = labels.is_enabled()?;
+        let lower = |text: &str| Ok(text.to_ascii_lowercase());
+        let mut tls = Self {
+            resolver: labels.optional("certresolver", lower)?,
+            options: labels.optional("options", lower)?.filter(|name| !matches!(&**name, "default" | "default@file")),
+            domains: Vec::new(),
+        };
+        for (key, names) in Vec::from_iter(labels.values.extract_if(.., |key, _| key.starts_with("domains["))) {
+            for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+                match values::host(name) {
+                    Ok(host) => tls.domains.push(host),
+                    Err(error) => labels.warn(&key, error.context("it gets no certificate")),
+                }
+            }
+        }
+        labels.finish()?;
+        Ok(is_enabled.then_some(tls))
+    }
+}
+
+/// The sets of TLS options in Traefik's files, each with the reason why it is refused.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct TlsOptions(BTreeMap<String, Option<Error>>);
+
+impl TlsOptions {
+    pub(super) fn read(labels: Labels) -> Self {
+        Self(labels.children().into_iter().map(|(name, set)| (name, check_set(set).err())).collect())
+    }
+
+    /// Why the handshakes for the router's hosts may need something that the proxy cannot check. The default options always
+    /// count, because Traefik falls back to them when routers disagree about a host.
+    pub(super) fn restriction(&self, tls: &RouterTls) -> Option<&Error> {
+        let names = tls.options.iter().map(|name| name.trim_end_matches("@file")).chain(["default"]);
+        names.filter_map(|name| self.0.get(name)).flatten().next()
+    }
+
+    pub(super) fn check_defined(&self, tls: &RouterTls, is_in_file: bool) -> Result<()> {
+        let Some(name) = &tls.options else { return Ok(()) };
+        if !name.strip_suffix("@file").or(is_in_file.then_some(name)).is_some_and(|name| self.0.contains_key(name)) {
+            bail!(
+                "the tls.options {name:?} are unknown, and may require client certificates: name them as NAME@file, and \
+                 give their file to `skep route import`"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Reports the parameters of the handshake, which decide nothing about who is admitted.
+pub(super) fn report_parameters(set: &mut Labels) {
+    set.accept_default("minversion", "VersionTLS12");
+    set.accept_default("maxversion", "VersionTLS13");
+    set.accept_default("snistrict", "false");
+    set.no_effect(&["minversion", "maxversion", "ciphersuites", "curvepreferences", "alpnprotocols"], FIXED_PARAMETERS);
+    set.no_effect(&["preferserverciphersuites", "disablesessiontickets"], FIXED_PARAMETERS);
+    set.no_effect(&["snistrict"], "a client that names no known host gets the fallback certificate");
+}
+
+fn check_set(mut set: Labels) -> Result<()> {
+    set.ignore(&[""]);
+    report_parameters(&mut set);
+    let mut client = set.subtree("clientauth");
+    match client.optional("clientauthtype", TEXT)?.as_deref() {
+        Some("NoClientCert") => {}
+        None if client.is_empty() => {}
+        Some("RequestClientCert") => client.warn("", "the proxy asks for no client certificate"),
+        _ => {
+            let error =
+                error!("the proxy cannot check client certificates: publish the port, and check them in the service");
+            return Err(client.error("", error));
+        }
+    }
+    set.finish()
+}
