@@ -1,11 +1,18 @@
 //! The swarm's ACME accounts, one for each directory.
 
+use std::time::Duration;
+
+use super::binding::configured_binding;
 use super::driver::{Driver, Interrupted};
 use super::failure::{Failure, is_account_lost};
-use super::plan::AcmeSettings;
-use crate::api::RouteAuthority;
-use crate::executor::AcmeAccount;
+use super::plan::after;
+use super::settings::AcmeSettings;
+use crate::api::{BoundAccount, RouteAuthority};
+use crate::executor::{AcmeAccount, AcmeError};
 use crate::store::{create, update};
+
+/// A younger account is never replaced. Let's Encrypt allows ten registrations in three hours.
+const ACCOUNT_AGE_MIN: Duration = Duration::from_mins(30);
 
 impl Driver {
     /// The stored account, which is registered first if there is none.
@@ -16,51 +23,92 @@ impl Driver {
         if !stored.account_url.is_empty() {
             return Ok(credentials(&stored, settings));
         }
+        let binding = configured_binding(&self.store.view()).map_err(Failure::refused)?;
+        let failure = |error| Failure::registration(error, binding.is_some());
         if let Some((_, error)) = last_failure.as_ref().filter(|(failed, _)| *failed > began) {
-            return Err(error.clone().into());
+            return Err(failure(error.clone()).into());
         }
-        let created = self.request(self.client()?.create_account(&settings.server, &settings.email)).await;
-        let account = created.inspect_err(|error| *last_failure = Some((self.env.clock.instant(), error.clone())))?;
-        let authority = RouteAuthority {
-            id: settings.server.directory.clone(),
-            meta: stored.meta,
-            key_der: account.key_der.clone(),
-            account_url: account.url.clone(),
-            email: settings.email.clone(),
-            ..RouteAuthority::default()
+        let call = match &binding {
+            Some(binding) => self.client()?.create_bound_account(&settings.server, &settings.email, binding),
+            None => self.client()?.create_account(&settings.server, &settings.email),
         };
-        self.commit(vec![if stored.meta.is_some() { update(authority) } else { create(authority) }]).await?;
-        Ok(account)
+        let created = self.request(call).await;
+        let created = created.inspect_err(|error| *last_failure = Some((self.env.clock.instant(), error.clone())));
+        let account = created.map_err(failure)?;
+        let bound = binding.map(|it| BoundAccount { account_url: account.url.clone(), key_id: it.key_id });
+        // A conflict with a pause or with `route retry` must not lose the account.
+        loop {
+            let stored = self.stored_account(settings);
+            if !stored.account_url.is_empty() {
+                return Ok(credentials(&stored, settings));
+            }
+            let authority = RouteAuthority {
+                id: settings.server.directory.clone(),
+                meta: stored.meta,
+                key_der: account.key_der.clone(),
+                account_url: account.url.clone(),
+                email: settings.email.clone(),
+                ..RouteAuthority::default()
+            };
+            let mut actions = vec![if stored.meta.is_some() { update(authority) } else { create(authority) }];
+            actions.extend(bound.clone().map(|it| self.store.view().put_record(&settings.server.directory, it)));
+            if self.commit(actions).await.is_ok() {
+                return Ok(account);
+            }
+        }
     }
 
-    /// Makes the next job register a new account, unless another job has already replaced this one.
-    pub(super) async fn forget_account(&self, lost: &AcmeAccount, settings: &AcmeSettings) -> Result<(), Interrupted> {
+    /// The failure for a request's error. If the account is lost, the next job registers a new one.
+    pub(super) async fn account_failure(
+        &self,
+        account: &AcmeAccount,
+        error: AcmeError,
+        settings: &AcmeSettings,
+    ) -> Result<Failure, Interrupted> {
+        if !is_account_lost(&error) {
+            return Ok(error.into());
+        }
         let stored = self.stored_account(settings);
-        if stored.key_der != lost.key_der {
-            return Ok(());
+        if stored.key_der != account.key_der {
+            return Ok(Failure::lost_account(&error));
+        }
+        let (changed_ns, now_ns) = (stored.meta.unwrap_or_default().updated_at_ns, self.env.clock.now_ns());
+        let is_young = now_ns < after(changed_ns, ACCOUNT_AGE_MIN) && changed_ns < after(now_ns, ACCOUNT_AGE_MIN);
+        // The key of a binding may be valid only once, so a new account may be impossible.
+        let is_bound =
+            self.store.view().record::<BoundAccount>(&stored.id).is_some_and(|it| it.account_url == account.url);
+        if is_young || is_bound {
+            let advice = "the ACME server does not accept the swarm's account: if that lasts, replace it with \"skep route renew \
+                          --all --new-account\"";
+            return Ok(Failure::transient_because(advice, error));
         }
         tracing::warn!(directory = stored.id, "the ACME server no longer accepts the account; registering a new one");
         self.commit(vec![update(RouteAuthority { id: stored.id, meta: stored.meta, ..RouteAuthority::default() })])
-            .await
+            .await?;
+        Ok(Failure::lost_account(&error))
     }
 
     /// Separate from orders, which go on even if the server refuses the address.
     pub(super) async fn update_email(&self, settings: &AcmeSettings) -> Result<(), Interrupted> {
         let mut stored = self.stored_account(settings);
         let account = credentials(&stored, settings);
-        match self.request(async { self.client()?.update_email(&account, &settings.email).await }).await {
+        let call = || async { self.client()?.update_email(&account, &settings.email).await };
+        match self.request_despite_lag(call).await {
             Ok(()) => (stored.email, stored.backoff) = (settings.email.clone(), None),
-            Err(error) if is_account_lost(&error) => return self.forget_account(&account, settings).await,
             Err(error) => {
-                let failure = Failure::from(error);
+                // Storing the back-off makes the account look young, so the next attempt waits until it no longer does.
+                let is_lost = is_account_lost(&error);
+                let failure = self.account_failure(&account, error, settings).await?;
+                let failure = if is_lost { failure.with_retry_after(2 * ACCOUNT_AGE_MIN) } else { failure };
                 tracing::warn!(error = failure.message, "cannot change the e-mail address of the ACME account");
                 failure.record(&mut stored.backoff, &settings.id, self.env.clock.now_ns());
             }
         }
+        // This conflicts if the account was just forgotten.
         self.commit(vec![update(stored)]).await
     }
 
-    fn stored_account(&self, settings: &AcmeSettings) -> RouteAuthority {
+    pub(super) fn stored_account(&self, settings: &AcmeSettings) -> RouteAuthority {
         let view = self.store.view();
         view.route_authorities().get(&settings.server.directory).map(|found| (**found).clone()).unwrap_or_default()
     }

@@ -10,13 +10,14 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, Semaphore};
 
-use super::Proxies;
 use super::dates::correct_future_dates;
-use super::failure::Failure;
-use super::plan::{AcmeJob, AcmeSettings, Plan, decide};
+use super::failure::{Failure, may_be_lag};
+use super::plan::{AcmeJob, Plan, decide};
+use super::settings::AcmeSettings;
+use super::{Proxies, spares};
 use crate::api::{ObjectKind, RouteCertificate, StoreAction};
 use crate::env::AgentEnv;
-use crate::executor::{AcmeClient, AcmeError};
+use crate::executor::{AcmeClient, AcmeError, DnsClient};
 use crate::routes::RouteResolver;
 use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, remove, update};
 
@@ -30,7 +31,11 @@ pub(super) const CONCURRENT_JOBS: usize = 32;
 /// Servers limit the rate of requests from one address.
 const CONCURRENT_REQUESTS: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Hosts in one transaction. A removal takes two actions.
+/// How long one attempt waits for a server's replicas to catch up.
+const LAG_TIMEOUT: Duration = Duration::from_mins(1);
+const LAG_PAUSE_MIN: Duration = Duration::from_millis(500);
+const LAG_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Hosts in one transaction. Each takes up to two actions.
 const BATCH_SIZE: usize = TRANSACTION_ACTIONS_MAX / 2;
 
 /// Why a job ended early.
@@ -52,6 +57,8 @@ enum JobKey {
     CorrectDates,
     IssueInternal,
     Remove,
+    Reuse,
+    RemoveTxt(String),
     Acme { settings_id: String, job: AcmeJob },
 }
 
@@ -62,6 +69,7 @@ pub(super) struct Driver {
     pub store: Arc<dyn Store>,
     pub proxies: Arc<dyn Proxies>,
     pub env: AgentEnv,
+    pub dns: Option<Arc<dyn DnsClient>>,
     /// Held while an account is registered. It keeps the last failure for the jobs that waited meanwhile.
     pub registration: Mutex<Option<(Instant, AcmeError)>>,
     client: Option<Arc<dyn AcmeClient>>,
@@ -79,6 +87,7 @@ impl Driver {
             store,
             proxies,
             env,
+            dns: None,
             registration: Mutex::default(),
             client,
             requests: Semaphore::new(CONCURRENT_REQUESTS),
@@ -139,16 +148,29 @@ impl Driver {
         if !plan.remove.is_empty() {
             running.entry(JobKey::Remove).or_insert_with(|| self.remove_records(batch(&plan.remove)).boxed());
         }
+        if !plan.reuse.is_empty() {
+            let now_ns = self.env.clock.now_ns();
+            let changes = plan.reuse.into_iter().take(BATCH_SIZE);
+            let actions =
+                changes.flat_map(|(host, served)| spares::replace(view, &record_of(view, &host), served, now_ns));
+            running.entry(JobKey::Reuse).or_insert_with(|| self.commit(actions.collect()).boxed());
+        }
+        let removing = running.keys().filter(|key| matches!(key, JobKey::RemoveTxt(_))).count();
+        for key in plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(removing)).cloned() {
+            let (entry, view) = (running.entry(JobKey::RemoveTxt(key.clone())), view.clone());
+            entry.or_insert_with(|| async move { self.remove_txt(&view, &key).await }.boxed());
+        }
         let due: BTreeSet<&AcmeJob> = plan.acme.iter().collect();
         running.retain(|key, _| match key {
             JobKey::Acme { settings_id, job } => {
                 due.contains(job) && plan.settings.as_ref().is_some_and(|settings| settings.id == *settings_id)
             }
-            JobKey::CorrectDates | JobKey::IssueInternal | JobKey::Remove => true,
+            JobKey::RemoveTxt(key) => plan.remove_txt.contains(key),
+            JobKey::CorrectDates | JobKey::IssueInternal | JobKey::Remove | JobKey::Reuse => true,
         });
         let Some(settings) = plan.settings else { return };
         for job in plan.acme {
-            if running.len() >= CONCURRENT_JOBS {
+            if running.len() >= plan.job_limit {
                 break;
             }
             let key = JobKey::Acme { settings_id: settings.id.clone(), job: job.clone() };
@@ -186,6 +208,28 @@ impl Driver {
         let _permit = self.requests.acquire().await;
         let result = self.env.clock.timeout(REQUEST_TIMEOUT, call).await;
         result.unwrap_or_else(|_| Err(AcmeError::Unreachable(format!("no response within {REQUEST_TIMEOUT:?}"))))
+    }
+
+    /// As [`Self::request`], but repeats the call for a while if the server does not know its object or the account. Let's Encrypt
+    /// reads from replicas, which can lag.
+    pub(super) async fn request_despite_lag<T, F>(&self, call: impl Fn() -> F) -> Result<T, AcmeError>
+    where
+        F: Future<Output = Result<T, AcmeError>>,
+    {
+        let clock = &self.env.clock;
+        let (deadline, mut pause) = (clock.instant() + LAG_TIMEOUT, LAG_PAUSE_MIN);
+        loop {
+            let problem = match self.request(call()).await {
+                Err(AcmeError::Problem(problem)) if may_be_lag(&problem) => problem,
+                result => return result,
+            };
+            let delay = pause.max(problem.retry_after.unwrap_or_default());
+            if delay > deadline.saturating_duration_since(clock.instant()) {
+                return Err(AcmeError::Problem(problem));
+            }
+            clock.sleep(delay).await;
+            pause = LAG_PAUSE_MAX.min(pause * 2);
+        }
     }
 
     /// Stores a record, and reads back its new version.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 
+use super::limits::SHARED_PAUSE_MAX;
 use super::plan::after;
 use crate::api::CertificateBackoff;
 use crate::executor::{AcmeError, AcmeProblem, ChallengeKind};
@@ -29,16 +30,45 @@ pub(super) struct Failure {
     /// It uses quota, or needs the operator.
     is_refusal: bool,
     retry_after: Duration,
+    /// How long all other hosts wait.
+    pub pause: Duration,
     failed_challenge: Option<ChallengeKind>,
 }
 
 impl Failure {
     pub(super) fn transient(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_refusal: false, retry_after: Duration::ZERO, failed_challenge: None }
+        Self {
+            message: message.into(),
+            is_refusal: false,
+            retry_after: Duration::ZERO,
+            pause: Duration::ZERO,
+            failed_challenge: None,
+        }
     }
 
     pub(super) fn refused(message: impl Into<String>) -> Self {
         Self { is_refusal: true, ..Self::transient(message) }
+    }
+
+    pub(super) fn with_retry_after(self, delay: Duration) -> Self {
+        Self { retry_after: delay.min(RETRY_AFTER_MAX), ..self }
+    }
+
+    /// Explains an error in other words than the usual ones, and keeps its `Retry-After`.
+    pub(super) fn transient_because(message: &str, error: AcmeError) -> Self {
+        Self::transient(message).quoting(&error).with_retry_after(Self::from(error).retry_after)
+    }
+
+    /// No host can do without the account, so all wait for a rate limit in full.
+    pub(super) fn registration(error: AcmeError, is_bound: bool) -> Self {
+        if is_bound
+            && matches!(&error, AcmeError::Problem(it) if matches!(it.kind.as_str(), "unauthorized" | "malformed"))
+        {
+            let advice = "the ACME server refuses the registration: check the secret of --acme-eab, whose key may be valid only once";
+            return Self::refused(advice).quoting(&error);
+        }
+        let failure = Self::from(error);
+        Self { pause: failure.retry_after, ..failure }
     }
 
     pub(super) fn lost_account(error: &AcmeError) -> Self {
@@ -54,6 +84,11 @@ impl Failure {
         let kind = challenge.unwrap_or(ChallengeKind::Http);
         let (name, port) = (challenge_name(kind), if kind == ChallengeKind::Http { 80 } else { 443 });
         let advice = match problem.kind.as_str() {
+            "dns" | "unauthorized" | "incorrectResponse" if kind == ChallengeKind::Dns => Some(format!(
+                "the ACME server does not find the TXT record of {host} (DNS-01): check that the provider of --acme-dns serves \
+                 the public zone, and that its DNSSEC signatures are valid"
+            )),
+            _ if kind == ChallengeKind::Dns => None,
             "dns" => Some(format!(
                 "the ACME server cannot resolve {host}: point its DNS A or AAAA record at the nodes that run the proxy"
             )),
@@ -93,7 +128,7 @@ impl Failure {
                 "the ACME server refuses the e-mail address: change it with \"skep swarm update --acme-email\"",
             ),
             ("externalAccountRequired", _) => Self::refused(
-                "the ACME server requires external account binding, which skep does not support: change --acme-directory",
+                "the ACME server requires external account binding: name its secret with \"skep swarm update --acme-eab SECRET\"",
             ),
             ("serverInternal" | "badNonce" | "orderNotReady", _) | (_, 408 | 500..) => {
                 Self::transient("the ACME server has a temporary problem")
@@ -101,7 +136,13 @@ impl Failure {
             ("", _) => Self::transient("the server's response is not valid ACME: check --acme-directory"),
             _ => Self::refused("the ACME server refuses the request"),
         };
-        Self { retry_after: problem.retry_after.unwrap_or(failure.retry_after).min(RETRY_AFTER_MAX), ..failure }
+        let delay = problem.retry_after.unwrap_or(failure.retry_after);
+        let pause = match (problem.kind.as_str(), problem.status) {
+            (_, 503) => delay.min(RATE_LIMIT_DELAY),
+            ("rateLimited", _) | (_, 429) => delay.min(SHARED_PAUSE_MAX),
+            _ => Duration::ZERO,
+        };
+        Self { pause, ..failure.with_retry_after(delay) }
     }
 
     fn quoting(self, error: &AcmeError) -> Self {
@@ -159,10 +200,16 @@ pub(super) fn is_account_lost(error: &AcmeError) -> bool {
     matches!(error, AcmeError::Problem(problem) if matches!(problem.kind.as_str(), "accountDoesNotExist" | "unauthorized"))
 }
 
+/// Whether a replica that has not yet received a new object would respond like this.
+pub(super) fn may_be_lag(problem: &AcmeProblem) -> bool {
+    problem.status == 404 || problem.kind == "accountDoesNotExist"
+}
+
 pub(super) fn challenge_name(kind: ChallengeKind) -> &'static str {
     match kind {
         ChallengeKind::Http => "HTTP-01",
         ChallengeKind::TlsAlpn => "TLS-ALPN-01",
+        ChallengeKind::Dns => "DNS-01",
     }
 }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use skep_common::ErrorKind;
 
-use super::driver::{Driver, Interrupted, put};
+use super::driver::{Driver, Interrupted};
 use super::failure::Failure;
-use super::{store_error, x509};
+use super::{spares, store_error, x509};
 use crate::api::{RouteAuthority, RouteCertificate, StoreAction};
 use crate::env::Clock;
 use crate::error::Error;
@@ -45,8 +45,8 @@ impl Driver {
     /// Gives each record a new certificate, in one transaction.
     pub(super) async fn issue_internal(&self, records: Vec<RouteCertificate>) -> Result<(), Interrupted> {
         let ca = load_or_create_ca(&*self.store, &*self.env.clock).await;
-        let now_ns = self.env.clock.now_ns();
-        match self.env.run_blocking(move || sign_batch(ca, records, now_ns)).await {
+        let (view, now_ns) = (self.store.view(), self.env.clock.now_ns());
+        match self.env.run_blocking(move || sign_batch(&view, ca, records, now_ns)).await {
             Ok(actions) => self.commit(actions).await,
             // The runtime is shutting down. Returning would start the job again.
             Err(_) => std::future::pending().await,
@@ -54,16 +54,22 @@ impl Driver {
     }
 }
 
-fn sign_batch(ca: Result<Arc<RouteAuthority>, Error>, records: Vec<RouteCertificate>, now_ns: i64) -> Vec<StoreAction> {
+fn sign_batch(
+    view: &View,
+    ca: Result<Arc<RouteAuthority>, Error>,
+    records: Vec<RouteCertificate>,
+    now_ns: i64,
+) -> Vec<StoreAction> {
     let id = ca.as_deref().map(issuer_id).unwrap_or_default();
     let issuer = ca.map_err(|error| Failure::transient(error.message())).and_then(|ca| Ok(x509::load_issuer(&ca)?));
-    let sign = |mut record: RouteCertificate| {
+    let sign = |former: RouteCertificate| {
+        let mut record = former.clone();
         let issuer = issuer.as_ref().map_err(Failure::clone);
         match issuer.and_then(|issuer| Ok(x509::issue_leaf(issuer, &record.id, now_ns)?)) {
             Ok(bundle) => bundle.install(&mut record, &id, now_ns),
             Err(failure) => failure.record(&mut record.backoff, RouteAuthority::INTERNAL, now_ns),
         }
-        put(record)
+        spares::replace(view, &former, record, now_ns)
     };
-    records.into_iter().map(sign).collect()
+    records.into_iter().flat_map(sign).collect()
 }

@@ -4,15 +4,22 @@
 //! version that it was decided on, so a new leader continues where the previous one stopped.
 
 mod account;
+mod binding;
 mod bundle;
 mod dates;
+mod dns;
 mod driver;
 mod failure;
+mod import;
 mod internal;
+mod limits;
 mod order;
 mod plan;
 mod report;
+mod reuse;
 mod rotation;
+mod settings;
+mod spares;
 #[cfg(test)]
 mod tests;
 mod x509;
@@ -20,18 +27,22 @@ mod x509;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::digest::{SHA256, digest};
 use skep_common::ErrorKind;
 use skep_routes::Redacted;
 use skep_routes::config::{Certificate, Challenge, ChallengeResponse, Entry};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::binding::parse_binding;
 pub(crate) use self::bundle::parse_bundle;
-pub(crate) use self::report::status;
+pub(crate) use self::report::{status, warnings};
 pub(crate) use self::rotation::KeyRotation;
 use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};
 use crate::env::{AgentEnv, Clock};
 use crate::error::Error;
-use crate::executor::AcmeClient;
+use crate::executor::{AcmeClient, DnsClient};
 use crate::store::{ProposeError, Store, View, update};
 
 /// The swarm's proxies, as the leader sees them.
@@ -46,11 +57,13 @@ pub(crate) trait Proxies: Send + Sync + 'static {
 pub(crate) async fn run(
     store: Arc<dyn Store>,
     client: Option<Arc<dyn AcmeClient>>,
+    dns: Option<Arc<dyn DnsClient>>,
     proxies: Arc<dyn Proxies>,
     env: AgentEnv,
     stop: CancellationToken,
 ) {
-    let driver = driver::Driver::new(store, client, proxies, env);
+    let mut driver = driver::Driver::new(store, client, proxies, env);
+    driver.dns = dns;
     stop.run_until_cancelled(driver.run()).await;
 }
 
@@ -82,11 +95,13 @@ pub(crate) async fn root_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Stri
     Ok(internal::load_or_create_ca(store, clock).await?.cert_pem.clone())
 }
 
-/// Makes the next attempt for a host due now. The failures still count, so it adds no attempts after that one.
+/// Makes the next attempt for a host and its wildcard due now. The failures still count, so it adds no attempts after that one.
 /// The caller checks that a route has this normalised host.
 pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
     decide_and_commit(store, |view| {
-        let record = view.route_certificates().get(host).filter(|record| record.backoff.is_some());
+        let hosts = [host.to_owned()].into_iter().chain(reuse::wildcard_above(host));
+        let records =
+            hosts.filter_map(|host| view.route_certificates().get(&host)).filter(|record| record.backoff.is_some());
         let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
         accounts
             .map(|account| {
@@ -95,7 +110,7 @@ pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
                     ..RouteAuthority::clone(account)
                 })
             })
-            .chain(record.map(|record| {
+            .chain(records.map(|record| {
                 update(RouteCertificate {
                     backoff: record.backoff.clone().map(end_delay),
                     ..RouteCertificate::clone(record)
@@ -106,12 +121,16 @@ pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
     .await
 }
 
+fn sha256_base64url(text: &str) -> String {
+    URL_SAFE_NO_PAD.encode(digest(&SHA256, text.as_bytes()))
+}
+
 fn end_delay(backoff: CertificateBackoff) -> CertificateBackoff {
     CertificateBackoff { next_attempt_at_ns: 0, error: String::new(), ..backoff }
 }
 
 /// Decides again if the driver has changed an object in between.
-async fn decide_and_commit(store: &dyn Store, decide: impl Fn(&View) -> Vec<StoreAction>) -> Result<(), Error> {
+async fn decide_and_commit(store: &dyn Store, mut decide: impl FnMut(&View) -> Vec<StoreAction>) -> Result<(), Error> {
     loop {
         let view = store.view();
         let actions = decide(&view);

@@ -9,8 +9,10 @@ use skep_common::duration::nanoseconds;
 
 use super::bundle::parse_bundle;
 use super::driver::{Driver, Interrupted};
-use super::failure::{Failure, challenge_name, is_account_lost, printable};
-use super::plan::{AcmeSettings, UNFINISHED_RETENTION, after, current_backoff};
+use super::failure::{Failure, challenge_name, is_account_lost, may_be_lag, printable};
+use super::plan::{UNFINISHED_RETENTION, after, current_backoff};
+use super::settings::AcmeSettings;
+use super::spares;
 use super::x509::{self, unbracketed};
 use crate::api::{AcmeChallenge, RouteCertificate};
 use crate::executor::{AcmeAccount, AcmeError, ChallengeKind, OfferedChallenge, OrderState};
@@ -19,6 +21,8 @@ const POLL_MIN: Duration = Duration::from_millis(250);
 const POLL_MAX: Duration = Duration::from_secs(4);
 /// After this an order makes room for others. The next attempt resumes it.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(90);
+/// A younger order stays stored although the server does not find it.
+const ORDER_AGE_MIN: Duration = Duration::from_mins(30);
 pub(super) const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval of renewal checks, unless the server names another within the bounds. Each check is a Raft entry.
 const CHECK_INTERVAL: Duration = Duration::from_hours(6);
@@ -28,61 +32,96 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_hours(24);
 impl Driver {
     /// Makes one attempt, and stores the certificate or the failure.
     pub(super) async fn order(&self, mut record: RouteCertificate, settings: &AcmeSettings) -> Result<(), Interrupted> {
-        match self.attempt_order(&mut record, settings).await {
-            Ok(()) => tracing::info!(host = record.id, "obtained a certificate from the ACME server"),
-            Err(Interrupted::Conflict) => return Err(Interrupted::Conflict),
+        let result = self.attempt_order(&mut record, settings).await;
+        let now_ns = self.env.clock.now_ns();
+        match result {
+            Ok(issued) => {
+                tracing::info!(host = record.id, "obtained a certificate from the ACME server");
+                record.backoff = None;
+                let (spare, served) =
+                    if settings.preserves(&record, now_ns) { (issued, record) } else { (record, issued) };
+                let actions = spares::replace(&self.store.view(), &spare, served, now_ns);
+                self.commit(actions).await
+            }
+            Err(Interrupted::Conflict) => Err(Interrupted::Conflict),
             Err(Interrupted::Failed(failure)) => {
                 tracing::warn!(host = record.id, error = failure.message, "cannot obtain a certificate");
-                let now_ns = self.env.clock.now_ns();
                 if after(record.ordered_at_ns, UNFINISHED_RETENTION) < now_ns {
                     record.clear_order();
                 }
+                // First, because the host's back-off cancels this job.
+                self.pause_after(&failure, settings).await;
                 failure.record(&mut record.backoff, &settings.id, now_ns);
+                self.save(&mut record).await
             }
         }
-        self.save(&mut record).await
     }
 
-    async fn attempt_order(&self, record: &mut RouteCertificate, settings: &AcmeSettings) -> Result<(), Interrupted> {
-        let (client, account) = (self.client()?, self.account(settings).await?);
+    /// Returns the record with its new certificate.
+    async fn attempt_order(
+        &self,
+        record: &mut RouteCertificate,
+        settings: &AcmeSettings,
+    ) -> Result<RouteCertificate, Interrupted> {
+        let (client, account, clock) = (self.client()?, self.account(settings).await?, &self.env.clock);
         if record.order_account_url != account.url {
             self.create_order(record, &account, settings).await?;
         }
-        let deadline = self.env.clock.instant() + ATTEMPT_TIMEOUT;
-        let (mut pause, mut is_validating) = (POLL_MIN, false);
-        while self.env.clock.instant() < deadline {
-            let state = match self.request(client.order_state(&account, &record.order_url)).await {
-                // The next order shows whether the account is gone too.
-                Err(error) if is_account_lost(&error) => OrderState::Invalid(None),
-                Err(AcmeError::Problem(problem)) if matches!(problem.status, 404 | 410) => OrderState::Invalid(None),
-                state => state?,
-            };
+        let (url, mut deadline) = (record.order_url.clone(), clock.instant() + ATTEMPT_TIMEOUT);
+        // A replica may still show the state before the last request, which is not to be repeated.
+        let (mut pause, mut is_validating, mut is_finalized) = (POLL_MIN, false, false);
+        loop {
+            let state = self.order_request(record, || client.order_state(&account, &url)).await?;
+            let mut retry_after = client.take_retry_after(&url);
             match state {
                 OrderState::Pending(offered) if !is_validating => {
                     let kind = self.publish_challenge(record, &offered, settings).await?;
-                    self.request(client.start_validation(&account, &record.order_url, kind)).await?;
-                    is_validating = true;
+                    self.order_request(record, || client.start_validation(&account, &url, kind)).await?;
+                    retry_after = client.take_retry_after(&url);
+                    (is_validating, deadline) = (true, clock.instant() + ATTEMPT_TIMEOUT);
                 }
-                OrderState::Pending(_) | OrderState::Processing => {}
-                OrderState::Ready => {
+                OrderState::Ready if !is_finalized => {
                     let csr = x509::signing_request(&record.id, &record.order_key_pem)?;
-                    self.request(client.finalize(&account, &record.order_url, &csr)).await?;
-                    pause = POLL_MIN;
+                    self.order_request(record, || client.finalize(&account, &url, &csr)).await?;
+                    retry_after = client.take_retry_after(&url);
+                    (is_finalized, pause) = (true, POLL_MIN);
                 }
-                OrderState::Valid(chain_pem) => {
-                    return Ok(accept_chain(record, &chain_pem, settings, self.env.clock.now_ns())?);
-                }
+                OrderState::Pending(_) | OrderState::Ready | OrderState::Processing => {}
+                OrderState::Valid(chain_pem) => return Ok(accept_chain(record, &chain_pem, settings, clock.now_ns())?),
                 OrderState::Invalid(problem) => {
-                    let failure = Failure::invalid_order(&record.id, stored_challenge(record), problem);
+                    let by_dns = settings.dns_secret(&record.id).map(|_| ChallengeKind::Dns);
+                    let failure = Failure::invalid_order(&record.id, by_dns.or(stored_challenge(record)), problem);
                     record.clear_order();
                     return Err(failure.into());
                 }
             }
-            self.env.clock.sleep(pause).await;
+            let delay = pause.max(retry_after.unwrap_or_default());
+            if delay >= deadline.saturating_duration_since(clock.instant()) {
+                let failure = Failure::transient("the ACME server has not completed the order yet");
+                return Err(failure.with_retry_after(delay).into());
+            }
+            clock.sleep(delay).await;
             pause = POLL_MAX.min(pause * 2);
         }
-        Err(Failure::transient(format!("the ACME server has not completed the order within {ATTEMPT_TIMEOUT:?}"))
-            .into())
+    }
+
+    /// Makes a request about the record's order, and drops the order if the server has lost it for good.
+    async fn order_request<T, F>(&self, record: &mut RouteCertificate, call: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, AcmeError>>,
+    {
+        self.request_despite_lag(call).await.map_err(|error| {
+            let AcmeError::Problem(problem) = &error else { return error.into() };
+            if may_be_lag(problem) && self.env.clock.now_ns() < after(record.ordered_at_ns, ORDER_AGE_MIN) {
+                return Failure::transient_because("the ACME server does not find its new order yet", error);
+            }
+            // The next order shows whether the account is gone too.
+            if is_account_lost(&error) || matches!(problem.status, 404 | 410) {
+                record.clear_order();
+                return Failure::invalid_order(&record.id, None, None);
+            }
+            error.into()
+        })
     }
 
     async fn create_order(
@@ -94,30 +133,34 @@ impl Driver {
         record.clear_order();
         let key_pem = x509::new_key()?.serialize_pem();
         let replaces = (record.issuer == settings.server.directory).then_some(record.chain_pem.as_str());
-        record.order_url =
-            match self.request(self.client()?.new_order(account, unbracketed(&record.id), replaces)).await {
-                Err(error) if is_account_lost(&error) => {
-                    self.forget_account(account, settings).await?;
-                    return Err(Failure::lost_account(&error).into());
-                }
-                url => url?,
-            };
+        let (client, host) = (self.client()?, unbracketed(&record.id));
+        record.order_url = match self.request_despite_lag(|| client.new_order(account, host, replaces)).await {
+            Ok(url) => url,
+            Err(error) => return Err(self.account_failure(account, error, settings).await?.into()),
+        };
         record.order_account_url.clone_from(&account.url);
         record.order_key_pem = key_pem;
         record.ordered_at_ns = self.env.clock.now_ns();
         self.save(record).await
     }
 
-    /// Returns when all proxies answer one of the challenges.
+    /// Returns when all proxies, or all DNS servers, answer one of the challenges.
     async fn publish_challenge(
         &self,
         record: &mut RouteCertificate,
         offered: &[OfferedChallenge],
         settings: &AcmeSettings,
     ) -> Result<ChallengeKind, Interrupted> {
+        if let Some(secret) = settings.dns_secret(&record.id) {
+            let challenge = offered.iter().find(|challenge| challenge.kind == ChallengeKind::Dns).ok_or_else(|| {
+                Failure::refused("the ACME server does not offer DNS-01 for this name: change --acme-dns")
+            })?;
+            self.publish_txt(record, secret, &challenge.key_authorization).await?;
+            return Ok(ChallengeKind::Dns);
+        }
         let challenge = choose_challenge(record, offered, settings)?;
         (record.challenge_cert_pem, record.challenge_key_pem) = match challenge.kind {
-            ChallengeKind::Http => Default::default(),
+            ChallengeKind::Http | ChallengeKind::Dns => Default::default(),
             ChallengeKind::TlsAlpn => x509::challenge_certificate(&record.id, &challenge.key_authorization)?,
         };
         record.challenge_token.clone_from(&challenge.token);
@@ -156,6 +199,7 @@ impl Driver {
             Err(Interrupted::Conflict) => return Err(Interrupted::Conflict),
             Err(Interrupted::Failed(failure)) => {
                 tracing::warn!(host = record.id, error = failure.message, "cannot ask the ACME server when to renew");
+                self.pause_after(&failure, settings).await;
                 CHECK_INTERVAL
             }
         };
@@ -182,10 +226,10 @@ fn choose_challenge<'a>(
         (AcmeChallenge::Auto | AcmeChallenge::Http, _) => ChallengeKind::Http,
         (AcmeChallenge::TlsAlpn, _) => ChallengeKind::TlsAlpn,
     };
-    let other = offered.first().filter(|_| settings.challenge == AcmeChallenge::Auto);
+    let other = offered.iter().find(|it| it.kind != ChallengeKind::Dns && settings.challenge == AcmeChallenge::Auto);
     let challenge = offered.iter().find(|challenge| challenge.kind == kind).or(other).ok_or_else(|| {
         Failure::refused(format!(
-            "the ACME server does not offer {} for this name: change --acme-challenge, or use tls=internal or tls=secret:NAME",
+            "the ACME server does not offer {} for this name: change --acme-challenge or --acme-dns, or use tls=internal or tls=secret:NAME",
             challenge_name(kind)
         ))
     })?;
@@ -197,13 +241,13 @@ fn choose_challenge<'a>(
     Ok(challenge)
 }
 
-/// Ends the order, and replaces the record's certificate if the new one is usable.
+/// Ends the order, and returns the record with the new certificate if that is usable.
 fn accept_chain(
     record: &mut RouteCertificate,
     chain_pem: &str,
     settings: &AcmeSettings,
     now_ns: i64,
-) -> Result<(), Failure> {
+) -> Result<RouteCertificate, Failure> {
     let bundle = parse_bundle(format!("{chain_pem}\n{}", record.order_key_pem).as_bytes(), &record.id);
     record.clear_order();
     let bundle = bundle.map_err(|reason| {
@@ -216,7 +260,8 @@ fn accept_chain(
     }
     // Not at once: a server that always advises to renew would cause a loop.
     let first_check_ns = nanoseconds(CHECK_INTERVAL).min((bundle.expires_at_ns - now_ns) / 10);
-    bundle.install(record, &settings.server.directory, now_ns);
-    record.check_renewal_at_ns = now_ns + first_check_ns;
-    Ok(())
+    let mut issued = record.clone();
+    bundle.install(&mut issued, &settings.server.directory, now_ns);
+    issued.check_renewal_at_ns = now_ns + first_check_ns;
+    Ok(issued)
 }

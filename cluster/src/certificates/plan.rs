@@ -1,62 +1,20 @@
 //! Decides which certificates are due. Pure: a function of the store's view, the routes' hosts and the time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::digest::{SHA256, digest};
 use skep_common::duration::nanoseconds;
 use skep_routes::Tls;
 
 use super::internal::current_issuer_id;
-use crate::api::{AcmeChallenge, CertificateBackoff, ProxySpec, RouteAuthority, RouteCertificate};
-use crate::executor::AcmeServer;
+use super::reuse::{Source, find_source};
+use super::settings::AcmeSettings;
+use super::{dns, limits, spares};
+use crate::api::{CertificateBackoff, DnsChallenge, RouteAuthority, RouteCertificate};
 use crate::store::View;
 
-const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// How long an order that makes no progress is kept, and the back-off of a removed route.
 pub(super) const UNFINISHED_RETENTION: Duration = Duration::from_hours(24);
-
-/// The swarm's ACME settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct AcmeSettings {
-    /// A digest of the settings whose change ends a back-off.
-    pub id: String,
-    pub server: AcmeServer,
-    pub email: String,
-    pub challenge: AcmeChallenge,
-}
-
-impl AcmeSettings {
-    /// `None` if ACME is off.
-    pub(super) fn from_spec(spec: &ProxySpec) -> Option<Self> {
-        if spec.acme_email.is_empty() {
-            return None;
-        }
-        let server = acme_server(spec);
-        // A changed port or set of proxies can also repair a failing validation.
-        let proxies = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
-        let all = [
-            server.directory.as_str(),
-            &spec.acme_email,
-            &spec.acme_ca_pem,
-            spec.acme_challenge().as_str_name(),
-            &proxies,
-        ];
-        Some(Self {
-            id: URL_SAFE_NO_PAD.encode(digest(&SHA256, all.join("\0").as_bytes())),
-            server,
-            email: spec.acme_email.clone(),
-            challenge: spec.acme_challenge(),
-        })
-    }
-}
-
-pub(super) fn acme_server(spec: &ProxySpec) -> AcmeServer {
-    let directory = if spec.acme_directory.is_empty() { LETS_ENCRYPT } else { &spec.acme_directory };
-    AcmeServer { directory: directory.to_owned(), ca_pem: spec.acme_ca_pem.clone() }
-}
 
 /// Work that needs the ACME server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,11 +27,17 @@ pub(super) enum AcmeJob {
 }
 
 /// What is due. The most urgent comes first.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct Plan {
     /// Hosts that need a certificate of the internal CA.
     pub internal: Vec<String>,
     pub acme: Vec<AcmeJob>,
+    /// No job of `acme` starts while this many are running.
+    pub job_limit: usize,
+    /// By host: the stored certificate to serve. It is the served one if only a spare has expired.
+    pub reuse: BTreeMap<String, RouteCertificate>,
+    /// The keys of the TXT values to remove.
+    pub remove_txt: Vec<String>,
     /// What `acme` was decided for.
     pub settings: Option<AcmeSettings>,
     /// Hosts whose records are of no more use.
@@ -90,43 +54,102 @@ impl Plan {
         }
         at_ns <= now_ns
     }
+
+    /// The job that a host with `tls=acme` needs, whatever its back-off.
+    fn acme_job(
+        &mut self,
+        view: &View,
+        record: &RouteCertificate,
+        settings: &AcmeSettings,
+        now_ns: i64,
+    ) -> Option<AcmeJob> {
+        let is_preserved = settings.preserves(record, now_ns);
+        if !settings.can_validate(&record.id) || (is_preserved && !spares::are_supported(view)) {
+            return None;
+        }
+        let candidates = if is_preserved { spares::of(view, &record.id) } else { std::slice::from_ref(record) };
+        let current = candidates.iter().find(|certificate| certificate.issuer == settings.server.directory);
+        if self.is_due(current.map_or(0, |certificate| certificate.renew_at_ns), now_ns) {
+            return Some(AcmeJob::Order(record.id.clone()));
+        }
+        (!is_preserved && self.is_due(record.check_renewal_at_ns, now_ns))
+            .then(|| AcmeJob::CheckRenewal(record.id.clone()))
+    }
+
+    /// Plans the removal of what is of no more use. `ordering` are the hosts that need an order.
+    fn clean_up(&mut self, view: &View, hosts: &BTreeMap<String, Tls>, ordering: &BTreeSet<&String>, now_ns: i64) {
+        let records = view.route_certificates();
+        for (host, record) in records {
+            if let Some(expiry_ns) = spares::of(view, host).iter().map(|spare| spare.expires_at_ns).min() {
+                if self.is_due(expiry_ns, now_ns) {
+                    self.reuse.entry(host.clone()).or_insert_with(|| RouteCertificate::clone(record));
+                }
+            } else if !matches!(hosts.get(host), Some(Tls::Acme | Tls::Internal))
+                && self.is_due(keep_until_ns(record), now_ns)
+            {
+                self.remove.push(host.clone());
+            }
+        }
+        for (key, challenge) in view.records::<DnsChallenge>() {
+            let is_needed = ordering.contains(&challenge.host)
+                && view.proxy_options().dns_solver_for(&challenge.host).is_some()
+                && records.get(&challenge.host).is_some_and(|record| record.order_url == challenge.order_url);
+            if !is_needed && self.is_due(dns::removal_time_ns(challenge, now_ns), now_ns) {
+                self.remove_txt.push(key.to_owned());
+            }
+        }
+    }
 }
 
 /// `hosts` are those that the proxies serve.
 pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) -> Plan {
-    let settings = view.enabled_proxy().and_then(AcmeSettings::from_spec);
+    let settings = AcmeSettings::from_view(view);
     let (mut plan, mut orders, mut checks) = (Plan::default(), Vec::new(), Vec::new());
-    let (records, absent) = (view.route_certificates(), RouteCertificate::default());
+    let (records, mut ordering) = (view.route_certificates(), BTreeSet::new());
     let internal_issuer = current_issuer_id(view);
     for (host, tls) in hosts {
+        let absent = RouteCertificate::for_host(host);
         let record = records.get(host).map_or(&absent, AsRef::as_ref);
-        let renew_at_ns = |issuer: &str| if record.issuer == issuer { record.renew_at_ns } else { 0 };
         match (tls, &settings) {
             (Tls::Internal, _) => {
                 // A leader whose clock was ahead has issued a certificate that clients refuse.
-                let at_ns = if record.valid_from_ns > now_ns { 0 } else { renew_at_ns(&internal_issuer) };
+                let at_ns = if record.valid_from_ns > now_ns || record.issuer != internal_issuer {
+                    0
+                } else {
+                    record.renew_at_ns
+                };
                 if plan.is_due(at_ns.max(next_attempt_ns(record.backoff.as_ref(), RouteAuthority::INTERNAL)), now_ns) {
                     plan.internal.push(host.clone());
                 }
             }
-            (Tls::Acme, Some(settings)) if !host.starts_with('*') => {
-                if plan.is_due(renew_at_ns(&settings.server.directory), now_ns) {
-                    // Names that have not failed go first, and the others take turns.
-                    let attempt_ns = next_attempt_ns(record.backoff.as_ref(), &settings.id);
-                    if plan.is_due(attempt_ns, now_ns) {
-                        orders.push((attempt_ns, record.expires_at_ns, host));
+            (Tls::Acme, Some(settings)) => {
+                // Its expiry can change the source.
+                plan.is_due(record.expires_at_ns, now_ns);
+                match find_source(view, hosts, record, settings, now_ns) {
+                    Source::Stored(stored) => {
+                        let copy = RouteCertificate { id: host.clone(), meta: record.meta, ..spares::detached(stored) };
+                        plan.reuse.insert(host.clone(), copy);
                     }
-                } else if plan.is_due(record.check_renewal_at_ns, now_ns) {
-                    checks.push(AcmeJob::CheckRenewal(host.clone()));
+                    Source::Wildcard => {}
+                    Source::OwnOrder => match plan.acme_job(view, record, settings, now_ns) {
+                        Some(AcmeJob::Order(_)) => {
+                            ordering.insert(host);
+                            // Names that have not failed go first, and the others take turns.
+                            let attempt_ns = next_attempt_ns(record.backoff.as_ref(), &settings.id);
+                            if plan.is_due(attempt_ns, now_ns) {
+                                orders.push((attempt_ns, record.expires_at_ns, host));
+                            }
+                        }
+                        check => checks.extend(check),
+                    },
                 }
             }
             _ => {}
         }
     }
-    for (host, record) in records {
-        if !matches!(hosts.get(host), Some(Tls::Acme | Tls::Internal)) && plan.is_due(keep_until_ns(record), now_ns) {
-            plan.remove.push(host.clone());
-        }
+    plan.clean_up(view, hosts, &ordering, now_ns);
+    if let Some(settings) = &settings {
+        plan.job_limit = limits::job_limit(view, settings, |at_ns| plan.is_due(at_ns, now_ns));
     }
     if let Some(settings) = &settings
         && let Some(account) = view.route_authorities().get(&settings.server.directory)

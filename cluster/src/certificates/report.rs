@@ -1,12 +1,19 @@
 //! The state of a host's certificate, as `route ls` shows it.
 
+use std::collections::BTreeMap;
+
 use itertools::Itertools;
 use skep_common::duration;
 use skep_routes::Tls;
 
+use super::binding::configured_binding;
 use super::bundle::{parse_bundle, seconds_to_ns};
-use super::plan::{AcmeSettings, current_backoff};
-use crate::api::{CertificateBackoff, RouteAuthority};
+use super::limits::{PAUSE_ID, last_pause};
+use super::plan::current_backoff;
+use super::reuse::wildcard_above;
+use super::settings::AcmeSettings;
+use super::spares;
+use crate::api::{BoundAccount, CertificateBackoff, DnsChallenge, RouteAuthority};
 use crate::routes::secrets::{find_secret, secret_data};
 use crate::store::View;
 
@@ -29,7 +36,7 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
         Tls::Off => return CertificateStatus::default(),
         Tls::Secret(name) => return secret_status(view, host, name, now_ns),
         Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
-        Tls::Acme => acme_problem(view, host, backoff, now_ns).or_else(|| account_problem(view, now_ns)),
+        Tls::Acme => acme_problem(view, host, i64::MIN, now_ns).or_else(|| account_problem(view, now_ns)),
     };
     let expires_at_ns = record.map_or(0, |record| record.expires_at_ns);
     let expired = (1..=now_ns).contains(&expires_at_ns).then_some("the certificate has expired");
@@ -40,29 +47,90 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
 /// other challenge is.
 pub(super) fn renewal_obstacle(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Option<String> {
     let backoff = view.route_certificates().get(host).and_then(|record| record.backoff.as_ref());
-    let backoff = backoff
-        .filter(|backoff| backoff.next_attempt_at_ns.saturating_sub(now_ns) > seconds_to_ns(SHORT_DELAY_SECONDS));
+    let soon_ns = now_ns.saturating_add(seconds_to_ns(SHORT_DELAY_SECONDS));
+    let backoff = backoff.filter(|backoff| backoff.next_attempt_at_ns > soon_ns);
     match tls {
         Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
-        Tls::Acme => acme_problem(view, host, backoff, now_ns),
+        Tls::Acme => acme_problem(view, host, soon_ns, now_ns),
         Tls::Off | Tls::Secret(_) => None,
     }
 }
 
-fn acme_problem(view: &View, host: &str, backoff: Option<&CertificateBackoff>, now_ns: i64) -> Option<String> {
-    if host.starts_with('*') {
-        return Some(
-            "HTTP-01 and TLS-ALPN-01 cannot validate a wildcard: use tls=internal or tls=secret:NAME".to_owned(),
-        );
+/// Only a back-off that lasts beyond `beyond_ns` counts.
+fn acme_problem(view: &View, host: &str, beyond_ns: i64, now_ns: i64) -> Option<String> {
+    if host == "*" {
+        return Some("no ACME certificate covers all hosts: use tls=internal or tls=secret:NAME".to_owned());
     }
-    let Some(settings) = AcmeSettings::from_spec(view.enabled_proxy()?) else {
+    if host.starts_with('*') && view.proxy_options().dns_solver_for(host).is_none() {
+        let remedy = "run \"skep swarm update --acme-dns SECRET\", or use tls=internal or tls=secret:NAME";
+        return Some(format!("only DNS-01 can validate a wildcard: {remedy}"));
+    }
+    view.enabled_proxy()?;
+    let Some(settings) = AcmeSettings::from_view(view) else {
         return Some("ACME is off: run \"skep swarm update --acme-email ADDRESS\", or use tls=internal".to_owned());
     };
-    describe_backoff(backoff, &settings.id, now_ns)
+    let failure_of = |host: &str| {
+        let backoff = view.route_certificates().get(host)?.backoff.as_ref();
+        describe_backoff(backoff.filter(|it| it.next_attempt_at_ns > beyond_ns), &settings.id, now_ns)
+    };
+    let (record, own) = (view.route_certificates().get(host), failure_of(host));
+    if let Some(record) = record.filter(|record| settings.preserves(record, now_ns)) {
+        let overdue =
+            "the certificate is not renewed while the swarm uses a staging directory: change --acme-directory";
+        return own.or_else(|| (record.renew_at_ns <= now_ns).then(|| overdue.to_owned()));
+    }
+    if own.is_some() || record.is_some_and(|it| it.issuer == settings.server.directory && it.renew_at_ns > now_ns) {
+        return own;
+    }
+    let of_wildcard = wildcard_above(host).and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
+    let pause = last_pause(view, &settings).filter(|pause| pause.next_attempt_at_ns > now_ns.max(beyond_ns));
+    of_wildcard.or_else(|| describe_backoff(pause, PAUSE_ID, now_ns))
+}
+
+/// What `route ls` says about ACME as a whole. `hosts` are those that the proxies serve.
+pub(crate) fn warnings(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) -> Vec<String> {
+    let mut left = view.records::<DnsChallenge>().map(|(_, it)| it).filter(|it| !it.error.is_empty());
+    let mut warnings = Vec::from_iter(left.next().map(|DnsChallenge { name, error, .. }| {
+        let more = Some(left.count()).filter(|count| *count > 0).map(|count| format!(" and {count} more"));
+        format!("cannot remove the TXT record {name}{}; the leader tries for a day: {error}", more.unwrap_or_default())
+    }));
+    if let Some(settings) = AcmeSettings::from_view(view) {
+        warnings.extend(settings.is_staging.then(|| staging_warning(view, hosts, &settings, now_ns)));
+        warnings.extend(binding_warning(view, &settings.server.directory));
+    }
+    warnings
+}
+
+fn staging_warning(view: &View, hosts: &BTreeMap<String, Tls>, settings: &AcmeSettings, now_ns: i64) -> String {
+    let warning = "--acme-directory is a staging directory, whose certificates clients do not trust";
+    let records = view.route_certificates().values().filter(|record| hosts.get(&record.id) == Some(&Tls::Acme));
+    let preserved = Vec::from_iter(records.filter(|record| settings.preserves(record, now_ns)));
+    if preserved.is_empty() {
+        return warning.to_owned();
+    }
+    let is_tested = |host: &str| spares::of(view, host).iter().any(|spare| spare.issuer == settings.server.directory);
+    let tested =
+        preserved.iter().filter(|it| is_tested(&it.id) || wildcard_above(&it.id).is_some_and(|it| is_tested(&it)));
+    format!(
+        "{warning}. Earlier certificates stay in use, but are not renewed; the test order has succeeded for {} of {}",
+        tested.count(),
+        preserved.len()
+    )
+}
+
+/// A binding takes effect only when an account is registered.
+fn binding_warning(view: &View, directory: &str) -> Option<String> {
+    let key_id = configured_binding(view).ok()??.key_id;
+    let account = view.route_authorities().get(directory).filter(|account| !account.account_url.is_empty())?;
+    let expected = BoundAccount { account_url: account.account_url.clone(), key_id };
+    (view.record::<BoundAccount>(directory) != Some(&expected)).then(|| {
+        "the ACME account was not registered with the key of --acme-eab: replace it with `skep route renew --all --new-account`"
+            .to_owned()
+    })
 }
 
 fn account_problem(view: &View, now_ns: i64) -> Option<String> {
-    let settings = AcmeSettings::from_spec(view.enabled_proxy()?)?;
+    let settings = AcmeSettings::from_view(view)?;
     let account = view.route_authorities().get(&settings.server.directory)?;
     let problem = describe_backoff(account.backoff.as_ref(), &settings.id, now_ns)?;
     Some(format!("cannot update the ACME account: {problem}"))

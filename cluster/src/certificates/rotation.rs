@@ -6,26 +6,25 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::digest::{SHA256, digest};
 use skep_routes::{Resolved, Tls};
 use tonic::{Request, Response, Status};
 
 use super::driver::{Driver, record_of};
 use super::failure::{Failure, is_account_lost};
 use super::order::PROXY_TIMEOUT;
-use super::plan::{acme_server, after};
+use super::plan::after;
 use super::report::renewal_obstacle;
-use super::{Proxies, decide_and_commit, end_delay, internal, store_error};
+use super::settings::acme_server;
+use super::{Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error};
 use crate::api::route_keys_server::RouteKeys;
 use crate::api::{
-    DeactivateAcmeAccountRequest, ListRouteKeysRequest, ListRouteKeysResponse, ObjectKind, RotateRouteCaRequest,
-    RouteAuthority, RouteCertificate, RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
+    DeactivateAcmeAccountRequest, ImportCertificateRequest, ImportCertificateResponse, ListRouteKeysRequest,
+    ListRouteKeysResponse, ObjectKind, RotateRouteCaRequest, RouteAuthority, RouteCertificate, RouteKey,
+    RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
 };
 use crate::env::AgentEnv;
 use crate::error::Error;
-use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer};
+use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
 use crate::routes::RouteResolver;
 use crate::store::{Store, View, remove, update};
 
@@ -53,10 +52,20 @@ impl KeyRotation {
         self.driver.store.linearizable_view().await.map_err(|error| store_error(error).mark_safe_to_resend())
     }
 
-    async fn commit(&self, decide: impl Fn(&View) -> Vec<StoreAction>) -> Reply {
+    async fn commit(&self, decide: impl FnMut(&View) -> Vec<StoreAction>) -> Reply {
         self.linearizable_view().await?;
         decide_and_commit(&*self.driver.store, decide).await?;
         Ok(Response::new(RouteKeyResponse {}))
+    }
+
+    async fn revoke(&self, view: &View, certificate: &RouteCertificate) -> Result<(), Error> {
+        let account = find_account(view, &certificate.issuer)
+            .ok_or_else(|| Error::conflict("the swarm has no ACME account at the certificate's issuer"))?;
+        match self.driver.request(async { self.driver.client()?.revoke(&account, &certificate.chain_pem).await }).await
+        {
+            Err(AcmeError::Problem(problem)) if problem.kind == "alreadyRevoked" => Ok(()),
+            result => result.map_err(acme_error),
+        }
     }
 
     fn resolve(&self, view: &View) -> Arc<Resolved> {
@@ -71,7 +80,7 @@ impl RouteKeys for KeyRotation {
         let (resolved, now_ns) = (self.resolve(&view), self.driver.env.clock.now_ns());
         let routed = resolved.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
         let known = routed.chain(view.route_certificates().keys()).map(String::as_str).collect();
-        let hosts = select_hosts(known, &request.get_ref().hosts)?;
+        let hosts = with_shared_keys(&view, select_hosts(known, &request.get_ref().hosts)?);
         Ok(Response::new(ListRouteKeysResponse {
             keys: hosts.into_iter().map(|host| describe_key(&view, &resolved, host, now_ns)).collect(),
             acme_account_url: current_account(&view).map(|account| account.url).unwrap_or_default(),
@@ -81,14 +90,24 @@ impl RouteKeys for KeyRotation {
     async fn renew_route_key(&self, request: Request<RouteKeyRequest>) -> Reply {
         let request = request.into_inner();
         self.commit(|view| {
-            let Some(mut record) = find_record(view, &request) else { return Vec::new() };
-            if !is_served(view, &self.resolve(view), &request.host) {
+            let (host, mut record) = (&request.host, record_of(view, &request.host));
+            let mut actions = Vec::from_iter(spares::discard(view, host));
+            if find_record(view, &request).is_none() {
+                // The key may have become a spare since the client listed it.
+                if !spares::of(view, host).iter().any(|spare| fingerprint(&spare.chain_pem) == request.fingerprint) {
+                    return Vec::new();
+                }
+                actions.push(update(record));
+            } else if is_served(view, &self.resolve(view), host) {
+                // The key of an unfinished order may be known too.
+                record.clear_order();
+                let backoff = record.backoff.take().map(end_delay);
+                actions.push(update(RouteCertificate { renew_at_ns: 0, backoff, ..record }));
+            } else {
                 // Only an update checks the version.
-                return vec![update(record), remove(ObjectKind::RouteCertificate, &request.host)];
+                actions.extend([update(record), remove(ObjectKind::RouteCertificate, host)]);
             }
-            // The key of an unfinished order may be known too.
-            record.clear_order();
-            vec![update(RouteCertificate { renew_at_ns: 0, backoff: record.backoff.take().map(end_delay), ..record })]
+            actions
         })
         .await
     }
@@ -97,17 +116,22 @@ impl RouteKeys for KeyRotation {
         let (request, view, driver) = (request.into_inner(), self.linearizable_view().await?, &self.driver);
         let record =
             find_record(&view, &request).ok_or_else(|| Error::conflict("the certificate has just been replaced"))?;
-        let account = find_account(&view, &record.issuer)
-            .ok_or_else(|| Error::conflict("the swarm has no ACME account at the certificate's issuer"))?;
-        match driver.request(async { driver.client()?.revoke(&account, &record.chain_pem).await }).await {
-            Err(AcmeError::Problem(problem)) if problem.kind == "alreadyRevoked" => {}
-            result => result.map_err(acme_error)?,
+        let now_ns = driver.env.clock.now_ns();
+        if spares::is_valid_acme(&record, now_ns) {
+            self.revoke(&view, &record).await?;
+            let latest_ns = after(now_ns, REVOKED_RENEWAL_DELAY);
+            let schedule = |record: RouteCertificate| {
+                update(RouteCertificate { renew_at_ns: record.renew_at_ns.min(latest_ns), ..record })
+            };
+            self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule))).await?;
         }
-        let latest_ns = after(driver.env.clock.now_ns(), REVOKED_RENEWAL_DELAY);
-        let schedule = |record: RouteCertificate| {
-            update(RouteCertificate { renew_at_ns: record.renew_at_ns.min(latest_ns), ..record })
-        };
-        self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule))).await
+        for spare in revocable_spares(&view, &request.host, now_ns) {
+            let describe = |error| Error::conflict(format!("the earlier certificate from {}: {error}", spare.issuer));
+            self.revoke(&view, spare).await.map_err(describe)?;
+            let withdrawn = RouteCertificate { renew_at_ns: 0, ..spare.clone() };
+            self.commit(|view| spares::replace(view, &withdrawn, record_of(view, &request.host), now_ns)).await?;
+        }
+        Ok(Response::new(RouteKeyResponse {}))
     }
 
     async fn rotate_route_ca(&self, request: Request<RotateRouteCaRequest>) -> Reply {
@@ -140,6 +164,21 @@ impl RouteKeys for KeyRotation {
         .await
     }
 
+    async fn import_certificate(&self, request: Request<ImportCertificateRequest>) -> Reply<ImportCertificateResponse> {
+        let (request, mut response) = (request.into_inner(), Ok(ImportCertificateResponse::default()));
+        self.commit(|view| {
+            let (directory, now_ns) = (configured_server(view).directory, self.driver.env.clock.now_ns());
+            let actions;
+            (response, actions) = match import::decide(view, &self.resolve(view), &directory, &request, now_ns) {
+                Ok((response, actions)) => (Ok(response), actions),
+                Err(error) => (Err(error), Vec::new()),
+            };
+            actions
+        })
+        .await?;
+        Ok(Response::new(response?))
+    }
+
     async fn wait_for_proxies(&self, _: Request<WaitForProxiesRequest>) -> Reply {
         let view = self.linearizable_view().await?;
         let versions = view.route_certificates().values().filter_map(|record| Some(record.meta?.version));
@@ -166,6 +205,24 @@ fn select_hosts<'a>(known: BTreeSet<&'a str>, requested: &[String]) -> Result<BT
     requested.iter().map(find).collect()
 }
 
+/// Adds the hosts that have a copy of a key: a wildcard's, or that of an imported certificate with several names.
+fn with_shared_keys<'a>(view: &'a View, mut hosts: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
+    let keys_of = |host: &str| {
+        let served = view.route_certificates().get(host).map(AsRef::as_ref);
+        spares::of(view, host).iter().chain(served).map(|it| it.key_pem.as_str()).filter(|key| !key.is_empty())
+    };
+    let keys: BTreeSet<&str> = hosts.iter().flat_map(|host| keys_of(host)).collect();
+    let all = view.route_certificates().keys().map(String::as_str);
+    hosts.extend(all.filter(|host| keys_of(host).any(|key| keys.contains(key))));
+    hosts
+}
+
+/// The spares that clients would accept.
+fn revocable_spares<'a>(view: &'a View, host: &str, now_ns: i64) -> Vec<&'a RouteCertificate> {
+    let all = spares::of(view, host).iter();
+    all.filter(|spare| spare.expires_at_ns > now_ns && !is_staging_directory(&spare.issuer)).collect()
+}
+
 fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> RouteKey {
     let (record, tls) = (record_of(view, host), resolved.certificates.get(host));
     let is_internal = record.issuer.starts_with(RouteAuthority::INTERNAL);
@@ -175,7 +232,8 @@ fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> Ro
         is_served: is_served(view, resolved, host),
         secret: if let Some(Tls::Secret(name)) = tls { name.clone() } else { String::new() },
         is_internal,
-        is_revocable: !is_internal && record.expires_at_ns > now_ns,
+        is_revocable: spares::is_valid_acme(&record, now_ns) || !revocable_spares(view, host, now_ns).is_empty(),
+        has_backoff: record.backoff.is_some(),
         has_former_root: is_internal && record.issuer != internal::current_issuer_id(view),
         error: tls.and_then(|tls| renewal_obstacle(view, host, tls, now_ns)).unwrap_or_default(),
     }
@@ -186,7 +244,7 @@ fn is_served(view: &View, resolved: &Resolved, host: &str) -> bool {
 }
 
 fn fingerprint(pem: &str) -> String {
-    if pem.is_empty() { String::new() } else { URL_SAFE_NO_PAD.encode(digest(&SHA256, pem.as_bytes())) }
+    if pem.is_empty() { String::new() } else { sha256_base64url(pem) }
 }
 
 /// `None` if the certificate has been replaced or removed.

@@ -12,6 +12,16 @@ pub trait AcmeClient: Send + Sync + 'static {
     /// Registers a new key, and accepts the terms of service.
     async fn create_account(&self, server: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError>;
 
+    /// As [`Self::create_account`], for a customer of the certificate authority.
+    async fn create_bound_account(
+        &self,
+        _server: &AcmeServer,
+        _email: &str,
+        _binding: &AccountBinding,
+    ) -> Result<AcmeAccount, AcmeError> {
+        Err(AcmeError::Unreachable("the leader's ACME client has no external account binding".to_owned()))
+    }
+
     /// Replaces the account's contact.
     async fn update_email(&self, account: &AcmeAccount, email: &str) -> Result<(), AcmeError>;
 
@@ -31,6 +41,11 @@ pub trait AcmeClient: Send + Sync + 'static {
 
     /// Submits the certificate signing request, if the order is still ready for one.
     async fn finalize(&self, account: &AcmeAccount, order_url: &str, csr_der: &[u8]) -> Result<(), AcmeError>;
+
+    /// The `Retry-After` of the last successful call about this order. It is returned once.
+    fn take_retry_after(&self, _order_url: &str) -> Option<Duration> {
+        None
+    }
 
     /// When the server wants a certificate renewed; `None` if it does not support RFC 9773.
     async fn renewal_info(&self, account: &AcmeAccount, chain_pem: &str) -> Result<Option<RenewalInfo>, AcmeError>;
@@ -53,6 +68,29 @@ pub struct AcmeServer {
     pub directory: String,
     /// The root certificates of its API; empty for the host's.
     pub ca_pem: String,
+}
+
+/// Whether a directory is for tests, so that clients do not trust its certificates. ACME has no field for this, so the URL decides:
+/// it has the word `staging`, or is that of Google's test server.
+pub fn is_staging_directory(url: &str) -> bool {
+    let url = url.to_ascii_lowercase();
+    url.split(|c: char| !c.is_ascii_alphabetic()).any(|word| word == "staging") || url.contains(".test-api.pki.goog/")
+}
+
+/// The credentials of an external account binding (RFC 8555, section 7.3.4).
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AccountBinding {
+    /// The ID of the key.
+    pub key_id: String,
+    /// The decoded key.
+    pub hmac_key: Vec<u8>,
+}
+
+impl fmt::Debug for AccountBinding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("AccountBinding").field("key_id", &self.key_id).finish_non_exhaustive()
+    }
 }
 
 /// A registered account.
@@ -94,6 +132,8 @@ pub enum ChallengeKind {
     Http,
     /// TLS-ALPN-01, on port 443.
     TlsAlpn,
+    /// DNS-01, by a TXT record.
+    Dns,
 }
 
 /// A challenge of a pending order.

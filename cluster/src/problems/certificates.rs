@@ -112,6 +112,7 @@ fn check_routes(context: Context<'_>, found: &mut Evaluation) {
         };
         let remedy = match tls {
             Tls::Secret(name) => format!("store a new certificate and key with `skep secret update {name} FILE`"),
+            _ if host.starts_with('*') => format!("remove the cause, then run `skep route retry '{host}'`"),
             _ => format!("remove the cause, then run `skep route retry {host}`"),
         };
         let owner = owners.get(host).and_then(|id| view.services().get(*id)).map(|service| &**service);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::fake::problem;
-use super::{DAY, DIRECTORY, Fixture, HOST, HOUR};
+use super::{DAY, DIRECTORY, Fixture, HOST, HOUR, STAGING};
 use crate::api::AcmeChallenge;
 use crate::certificates::driver::CONCURRENT_JOBS;
 use crate::certificates::failure::Failure;
@@ -144,7 +144,7 @@ async fn the_old_certificate_serves_until_another_issuer_delivers() {
     let swarm = Fixture::new(&[HOST], "internal").await;
     swarm.lead(1).await;
     swarm.set_routes(&[HOST], "acme").await;
-    for (count, directory) in [(1, "https://staging.invalid/directory"), (2, DIRECTORY)] {
+    for (count, directory) in [(1, STAGING), (2, DIRECTORY)] {
         let before = entries(&swarm.record(HOST));
         swarm.configure(|spec| spec.acme_directory = directory.into()).await;
         swarm.server().error = Some(AcmeError::Unreachable("refused".into()));
@@ -179,7 +179,7 @@ async fn a_lost_order_or_account_is_created_again() {
         swarm.server().proxies_hang = false;
         swarm.server().orders.clear();
         swarm.server().accounts.retain(|_, _| !loses_account);
-        swarm.lead(10).await;
+        swarm.lead(HOUR).await;
         swarm.assert_issued(1);
         assert_eq!(swarm.server().accounts.len(), 1);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use rcgen::CertificateSigningRequestParams;
@@ -14,11 +14,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Fixture;
+use super::dns::txt_name;
 use crate::api::StoreAction;
-use crate::certificates::{Proxies, entries, x509};
+use crate::certificates::{Proxies, entries, sha256_base64url, x509};
 use crate::executor::{
-    AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge, OrderState,
-    RenewalInfo,
+    AccountBinding, AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge,
+    OrderState, RenewalInfo,
 };
 use crate::store::{ProposeError, Store, View};
 
@@ -36,6 +37,18 @@ pub(super) struct Server {
     pub blocked: Vec<ChallengeKind>,
     /// The response to every request.
     pub error: Option<AcmeError>,
+    pub requests: usize,
+    /// Becomes `error` at the request with this number.
+    pub error_from_request: Option<(usize, AcmeError)>,
+    /// The response to a new order, by host.
+    pub order_errors: BTreeMap<String, AcmeError>,
+    /// The `Retry-After` of all responses about orders.
+    pub poll_delay: Option<Duration>,
+    /// The HMAC key that a registration needs.
+    pub binding_key: Option<Vec<u8>>,
+    /// By name and value: from when all DNS servers have it.
+    pub txt: BTreeMap<(String, String), Instant>,
+    pub dns_lag: Duration,
     pub renewal: Option<RenewalInfo>,
     pub proxies_hang: bool,
     /// The version that the proxies have. They apply nothing unless the leader waits.
@@ -52,7 +65,7 @@ pub(super) fn problem(kind: &str) -> AcmeProblem {
 }
 
 impl Fixture {
-    async fn step(&self) {
+    pub(super) async fn step(&self) {
         tokio::task::yield_now().await;
         let is_killed = {
             let mut server = self.server();
@@ -73,6 +86,10 @@ impl Fixture {
         self.step().await;
         let response = {
             let mut server = self.server();
+            server.requests += 1;
+            if let Some((_, error)) = server.error_from_request.clone().filter(|(first, _)| *first == server.requests) {
+                server.error = Some(error);
+            }
             if let Some(error) = &server.error {
                 return Err(error.clone());
             }
@@ -83,6 +100,15 @@ impl Fixture {
         };
         self.step().await;
         Ok(response)
+    }
+
+    async fn register(&self, directory: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError> {
+        self.respond(None, |server| {
+            let url = format!("account-{}", server.steps);
+            server.accounts.insert(url.clone(), email.to_owned());
+            AcmeAccount { server: directory.clone(), key_der: url.clone().into_bytes(), url }
+        })
+        .await
     }
 
     fn assert_answered(&self, host: &str, challenge: &OfferedChallenge, applied: u64) {
@@ -140,12 +166,26 @@ impl Proxies for Fixture {
 #[async_trait]
 impl AcmeClient for Fixture {
     async fn create_account(&self, directory: &AcmeServer, email: &str) -> Result<AcmeAccount, AcmeError> {
-        self.respond(None, |server| {
-            let url = format!("account-{}", server.steps);
-            server.accounts.insert(url.clone(), email.to_owned());
-            AcmeAccount { server: directory.clone(), key_der: url.clone().into_bytes(), url }
-        })
-        .await
+        if self.server().binding_key.is_some() {
+            return Err(AcmeError::Problem(problem("externalAccountRequired")));
+        }
+        self.register(directory, email).await
+    }
+
+    async fn create_bound_account(
+        &self,
+        directory: &AcmeServer,
+        email: &str,
+        binding: &AccountBinding,
+    ) -> Result<AcmeAccount, AcmeError> {
+        if self.server().binding_key.as_ref() != Some(&binding.hmac_key) {
+            return Err(AcmeError::Problem(problem("unauthorized")));
+        }
+        self.register(directory, email).await
+    }
+
+    fn take_retry_after(&self, _order_url: &str) -> Option<Duration> {
+        self.server().poll_delay
     }
 
     async fn update_email(&self, account: &AcmeAccount, email: &str) -> Result<(), AcmeError> {
@@ -153,17 +193,23 @@ impl AcmeClient for Fixture {
     }
 
     async fn new_order(&self, account: &AcmeAccount, host: &str, _replaces: Option<&str>) -> Result<String, AcmeError> {
+        if let Some(error) = self.server().order_errors.get(host) {
+            return Err(error.clone());
+        }
         if host.starts_with("hanging") {
             std::future::pending::<()>().await;
         }
         self.respond(Some(account), |server| {
             let url = format!("order-{}", server.steps);
-            let offered = [ChallengeKind::TlsAlpn, ChallengeKind::Http].map(|kind| OfferedChallenge {
-                kind,
-                token: format!("{url}-{kind:?}"),
-                key_authorization: format!("{url}-{kind:?}.{}", account.url),
+            let kinds = [ChallengeKind::Dns, ChallengeKind::TlsAlpn, ChallengeKind::Http].into_iter();
+            let offered = kinds.filter(|kind| *kind == ChallengeKind::Dns || !host.starts_with('*')).map(|kind| {
+                OfferedChallenge {
+                    kind,
+                    token: format!("{url}-{kind:?}"),
+                    key_authorization: format!("{url}-{kind:?}.{}", account.url),
+                }
             });
-            server.orders.insert(url.clone(), (host.to_owned(), OrderState::Pending(offered.to_vec())));
+            server.orders.insert(url.clone(), (host.to_owned(), OrderState::Pending(offered.collect())));
             url
         })
         .await
@@ -179,11 +225,13 @@ impl AcmeClient for Fixture {
         self.respond(Some(account), |server| {
             let (host, state) = server.orders.get_mut(url).unwrap();
             let OrderState::Pending(offered) = &*state else { panic!("the order is {state:?}") };
-            self.assert_answered(
-                host,
-                offered.iter().find(|challenge| challenge.kind == kind).unwrap(),
-                server.applied,
-            );
+            let challenge = offered.iter().find(|challenge| challenge.kind == kind).unwrap();
+            if kind == ChallengeKind::Dns {
+                let visible = server.txt[&(txt_name(host), sha256_base64url(&challenge.key_authorization))];
+                assert!(visible <= self.clock.instant(), "a DNS server does not have the value");
+            } else {
+                self.assert_answered(host, challenge, server.applied);
+            }
             server.validations.push((kind, self.clock.now_ns()));
             *state = if host.starts_with("slow") {
                 OrderState::Processing

@@ -3,8 +3,12 @@
 mod acme;
 mod bundles;
 mod clocks;
+mod directories;
+mod dns;
 mod fake;
+mod import;
 mod internal;
+mod lag;
 mod rotation;
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,15 +23,16 @@ use skep_routes::Tls;
 use tokio_util::sync::CancellationToken;
 
 use self::fake::Server;
-use super::{driver, parse_bundle, run, status, x509};
-use crate::api::{ProxySpec, RouteAuthority, RouteCertificate};
+use super::{driver, parse_bundle, run, status, warnings, x509};
+use crate::api::{ProxyOptions, ProxySpec, RouteAuthority, RouteCertificate};
 use crate::env::{AgentEnv, Clock, SeededRng};
-use crate::model::{Cluster, Service};
+use crate::model::{Blob, BlobKind, BlobVersion, Cluster, Service};
 use crate::sim::managers::VirtualClock;
-use crate::store::{MemoryStore, Store, create, update};
+use crate::store::{MemoryStore, RECORDS_SINCE, Store, create, update};
 
 const HOST: &str = "shop.example.com";
 const DIRECTORY: &str = "https://acme.invalid/directory";
+const STAGING: &str = "https://acme-staging.invalid/directory";
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 
@@ -47,7 +52,7 @@ impl Fixture {
 
     async fn with_clock(clock: Arc<dyn Clock>, hosts: &[&str], tls: &str) -> Arc<Self> {
         let store = MemoryStore::new().with_clock(clock.clone());
-        let mut cluster = Cluster { id: "cluster".into(), ..Cluster::default() };
+        let mut cluster = Cluster { id: "cluster".into(), level: RECORDS_SINCE, ..Cluster::default() };
         cluster.spec.proxy = Some(ProxySpec {
             enabled: true,
             acme_email: "ops@example.com".into(),
@@ -74,15 +79,49 @@ impl Fixture {
         self.store.propose(vec![update(cluster)]).await.unwrap();
     }
 
+    async fn set_level(&self, level: u32) {
+        let cluster = Cluster { level, ..Cluster::clone(self.store.view().cluster().unwrap()) };
+        self.store.propose(vec![update(cluster)]).await.unwrap();
+    }
+
+    async fn set_options(&self, change: impl FnOnce(&mut ProxyOptions)) {
+        let view = self.store.view();
+        let mut options = view.proxy_options().clone();
+        change(&mut options);
+        self.store.propose(vec![view.put_record("", options)]).await.unwrap();
+    }
+
+    async fn set_secret(&self, name: &str, text: &'static str) {
+        let stored = self.store.view().blobs_named(name).next().map(|blob| Blob::clone(blob));
+        let mut secret = stored.unwrap_or_else(|| Blob { id: name.into(), kind: BlobKind::Secret, ..Blob::default() });
+        secret.annotations.name = name.into();
+        secret.version += 1;
+        secret.versions.push(BlobVersion { number: secret.version, data: text.into(), ..BlobVersion::default() });
+        self.store.propose(vec![if secret.version == 1 { create(secret) } else { update(secret) }]).await.unwrap();
+    }
+
+    /// Changes the directory, then runs a leader briefly.
+    async fn lead_with(self: &Arc<Self>, directory: &str) {
+        self.configure(|spec| spec.acme_directory = directory.into()).await;
+        self.lead(10).await;
+    }
+
+    fn warnings(&self) -> String {
+        warnings(&self.store.view(), &[(HOST.to_owned(), Tls::Acme)].into(), self.clock.now_ns()).join("\n")
+    }
+
     /// Runs a new leader for this long.
     async fn lead(self: &Arc<Self>, seconds: u64) {
         let stop = CancellationToken::new();
         self.server().term = stop.clone();
         let env = AgentEnv::simulated(self.clock.clone(), Arc::new(SeededRng::new(1)));
-        tokio::join!(run(self.clone(), Some(self.clone()), self.clone(), env, stop.clone()), async {
-            self.clock.sleep(Duration::from_secs(seconds)).await;
-            stop.cancel();
-        });
+        tokio::join!(
+            run(self.clone(), Some(self.clone()), Some(self.clone()), self.clone(), env, stop.clone()),
+            async {
+                self.clock.sleep(Duration::from_secs(seconds)).await;
+                stop.cancel();
+            }
+        );
     }
 
     /// Lets time pass without a leader, then runs one briefly.

@@ -11,12 +11,12 @@ use crate::certificates::{KeyRotation, root_ca};
 use crate::env::{AgentEnv, SeededRng};
 use crate::executor::{AcmeError, ChallengeKind};
 
-async fn list(service: &KeyRotation) -> ListRouteKeysResponse {
+pub(super) async fn list(service: &KeyRotation) -> ListRouteKeysResponse {
     service.list_route_keys(Request::new(Default::default())).await.unwrap().into_inner()
 }
 
 /// A swarm with one certificate, its service, and requests about that certificate.
-async fn issued(tls: &str) -> (Arc<Fixture>, KeyRotation, impl Fn() -> Request<RouteKeyRequest>) {
+pub(super) async fn issued(tls: &str) -> (Arc<Fixture>, KeyRotation, impl Fn() -> Request<RouteKeyRequest>) {
     let swarm = Fixture::new(&[HOST], tls).await;
     swarm.lead(10).await;
     let env = AgentEnv::simulated(swarm.clock.clone(), Arc::new(SeededRng::new(1)));

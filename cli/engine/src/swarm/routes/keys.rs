@@ -19,7 +19,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_mins(4);
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RenewKeys {
-    /// Empty for all hosts, including those of removed routes.
+    /// Empty for all hosts, including those of removed routes. Hosts that share a key are renewed together.
     pub hosts: Vec<String>,
     /// First revoke the current ACME certificates. One that cannot be revoked is kept, so that the call can be repeated.
     pub revoke: bool,
@@ -96,6 +96,15 @@ impl Swarm {
         self.wait_for_renewals(keys, report).await
     }
 
+    /// The served hosts whose last attempt to get a certificate has failed.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotAManager`].
+    pub async fn hosts_with_failed_orders(&self) -> Result<Vec<String>> {
+        let keys = self.client().list_route_keys(ListRouteKeysRequest::default()).await?.keys;
+        Ok(keys.into_iter().filter(|key| key.is_served && key.has_backoff).map(|key| key.host).collect())
+    }
+
     /// Replaces the internal CA, waits until the connected proxies have its certificates, and returns its root in PEM.
     ///
     /// # Errors
@@ -136,7 +145,8 @@ impl Swarm {
                     continue;
                 }
                 report(&key.host, KeyOutcome::Revoked);
-            } else if key.is_internal {
+            }
+            if key.is_internal {
                 report(&key.host, KeyOutcome::NotRevocable);
             }
             replaceable.push(key);

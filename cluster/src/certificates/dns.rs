@@ -1,0 +1,96 @@
+//! DNS-01: publishes an order's TXT value, and removes it when the order has ended.
+//!
+//! A value is stored before it is published, and forgotten after its removal, so any leader can clean up. `DOMAIN` and `*.DOMAIN`
+//! have two values under one name, which are added and removed separately.
+
+use std::time::Duration;
+
+use skep_common::duration::{self, nanoseconds};
+
+use super::driver::{Driver, Interrupted};
+use super::failure::Failure;
+use super::plan::after;
+use super::sha256_base64url;
+use crate::api::{DnsChallenge, RouteCertificate};
+use crate::executor::DnsClient;
+use crate::routes::secrets::{find_any_secret, secret_data};
+use crate::store::{View, remove_record};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const REMOVAL_DELAY_MIN: Duration = Duration::from_secs(10);
+const REMOVAL_DELAY_MAX: Duration = Duration::from_hours(1);
+/// They take about a day.
+const REMOVAL_ATTEMPTS: u32 = 32;
+
+impl Driver {
+    /// Returns when all authoritative servers have the value.
+    pub(super) async fn publish_txt(
+        &self,
+        record: &RouteCertificate,
+        secret_name: &str,
+        key_authorization: &str,
+    ) -> Result<(), Interrupted> {
+        let failed = |reason: String| Failure::transient(format!("DNS-01 with secret {secret_name}: {reason}"));
+        let (dns, secret) = self.dns_provider(secret_name).map_err(failed)?;
+        let timing = dns.validate(&secret).map_err(failed)?;
+        let name = dns.record_name(&secret, record.id.trim_start_matches("*.")).await.map_err(failed)?;
+        let value = sha256_base64url(key_authorization);
+        let challenge = DnsChallenge {
+            host: record.id.clone(),
+            order_url: record.order_url.clone(),
+            secret: secret_name.to_owned(),
+            name: name.clone(),
+            value: value.clone(),
+            ..DnsChallenge::default()
+        };
+        // An order that reuses an authorization, or continues with another secret, takes over the stored value.
+        let action = self.store.view().put_record(&format!("{name}/{value}"), challenge);
+        self.commit(vec![action]).await?;
+        dns.add(&secret, &name, &value).await.map_err(failed)?;
+        let clock = &self.env.clock;
+        let deadline = clock.instant() + timing.timeout;
+        while let Err(reason) = dns.check(&secret, &name, &value).await {
+            if clock.instant() >= deadline {
+                let timeout = duration::display(nanoseconds(timing.timeout));
+                return Err(failed(format!("the TXT record has not appeared within {timeout}: {reason}")).into());
+            }
+            clock.sleep(CHECK_INTERVAL).await;
+        }
+        clock.sleep(timing.delay).await;
+        Ok(())
+    }
+
+    /// Makes one attempt to remove the value that `view` has under this key.
+    pub(super) async fn remove_txt(&self, view: &View, key: &str) -> Result<(), Interrupted> {
+        let Some(mut challenge) = view.record::<DnsChallenge>(key).cloned() else { return Ok(()) };
+        let removal = async {
+            let (dns, secret) = self.dns_provider(&challenge.secret).or_else(|reason| {
+                // The secret may have been replaced by one of another name.
+                self.dns_provider(&view.proxy_options().dns_solver_for(&challenge.host).ok_or(reason)?.secret)
+            })?;
+            dns.remove(&secret, &challenge.name, &challenge.value).await
+        };
+        if let Err(error) = removal.await {
+            let delay = (REMOVAL_DELAY_MIN * (1 << challenge.failed_removals.min(16))).min(REMOVAL_DELAY_MAX);
+            challenge.failed_removals += 1;
+            if challenge.failed_removals < REMOVAL_ATTEMPTS {
+                (challenge.error, challenge.remove_at_ns) = (error, after(self.env.clock.now_ns(), delay));
+                return self.commit(vec![view.put_record(key, challenge)]).await;
+            }
+            let DnsChallenge { name, value, .. } = &challenge;
+            tracing::warn!(name, value, error, "cannot remove the TXT record of an ACME challenge; remove it by hand");
+        }
+        // Only an update checks the version.
+        self.commit(vec![view.put_record(key, challenge), remove_record::<DnsChallenge>(key)]).await
+    }
+
+    fn dns_provider(&self, secret_name: &str) -> Result<(&dyn DnsClient, Vec<u8>), String> {
+        let dns = self.dns.as_deref().ok_or("the leader's executor has no DNS client")?;
+        Ok((dns, secret_data(find_any_secret(&self.store.view(), secret_name)?)?.to_vec()))
+    }
+}
+
+/// When to try the removal. A time beyond the longest delay is from a clock that was ahead.
+pub(super) fn removal_time_ns(challenge: &DnsChallenge, now_ns: i64) -> i64 {
+    if challenge.remove_at_ns > after(now_ns, REMOVAL_DELAY_MAX) { 0 } else { challenge.remove_at_ns }
+}

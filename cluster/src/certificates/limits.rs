@@ -1,0 +1,59 @@
+//! Pauses the work of all hosts when an ACME server reports a rate limit or an overload.
+//!
+//! A response does not say whether a limit is that of a name or of the account. Let's Encrypt's limits on an account's orders and
+//! requests refill within a minute, so the other hosts wait at most that long. The pause is the back-off of the stored account.
+
+use std::time::Duration;
+
+use super::driver::{CONCURRENT_JOBS, Driver};
+use super::failure::Failure;
+use super::plan::{after, current_backoff};
+use super::settings::AcmeSettings;
+use crate::api::{CertificateBackoff, RouteAuthority};
+use crate::store::{View, create, update};
+
+/// The `settings_id` of a pause, which no change of settings ends.
+pub(super) const PAUSE_ID: &str = "pause";
+pub(super) const SHARED_PAUSE_MAX: Duration = Duration::from_mins(1);
+/// For this long after a pause, one job runs at a time.
+const RECOVERY: Duration = Duration::from_secs(10);
+
+impl Driver {
+    /// Stores the pause that a failure requires, if any.
+    pub(super) async fn pause_after(&self, failure: &Failure, settings: &AcmeSettings) {
+        if failure.pause.is_zero() {
+            return;
+        }
+        let end_ns = after(self.env.clock.now_ns(), failure.pause);
+        loop {
+            let stored = self.stored_account(settings);
+            if current_backoff(stored.backoff.as_ref(), PAUSE_ID).is_some_and(|it| it.next_attempt_at_ns >= end_ns) {
+                return;
+            }
+            let backoff = Some(CertificateBackoff {
+                settings_id: PAUSE_ID.to_owned(),
+                next_attempt_at_ns: end_ns,
+                error: failure.message.clone(),
+                ..CertificateBackoff::default()
+            });
+            let account = RouteAuthority { id: settings.server.directory.clone(), backoff, ..stored };
+            if self.commit(vec![if account.meta.is_some() { update(account) } else { create(account) }]).await.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+/// The last pause, which may have ended.
+pub(super) fn last_pause<'a>(view: &'a View, settings: &AcmeSettings) -> Option<&'a CertificateBackoff> {
+    current_backoff(view.route_authorities().get(&settings.server.directory)?.backoff.as_ref(), PAUSE_ID)
+}
+
+/// No job starts while this many are running. `has_passed` compares a time with the present.
+pub(super) fn job_limit(view: &View, settings: &AcmeSettings, mut has_passed: impl FnMut(i64) -> bool) -> usize {
+    match last_pause(view, settings).map(|pause| pause.next_attempt_at_ns) {
+        Some(end_ns) if !has_passed(end_ns) => 0,
+        Some(end_ns) if !has_passed(after(end_ns, RECOVERY)) => 1,
+        _ => CONCURRENT_JOBS,
+    }
+}

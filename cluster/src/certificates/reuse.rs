@@ -1,0 +1,57 @@
+//! Finds a stored certificate that saves a host an order: that of the wildcard above it, or a spare. Pure.
+//!
+//! The host gets a copy, so it keeps its certificate when the wildcard's route is removed.
+
+use std::collections::BTreeMap;
+
+use skep_routes::Tls;
+
+use super::plan::current_backoff;
+use super::settings::AcmeSettings;
+use super::spares;
+use crate::api::RouteCertificate;
+use crate::store::View;
+
+/// Where a host's next certificate comes from.
+pub(super) enum Source<'a> {
+    /// It is in the store, and is to be served now.
+    Stored(&'a RouteCertificate),
+    /// From the wildcard's next order.
+    Wildcard,
+    OwnOrder,
+}
+
+/// The wildcard whose certificate would cover this host.
+pub(super) fn wildcard_above(host: &str) -> Option<String> {
+    host.split_once('.').filter(|(label, _)| *label != "*").map(|(_, domain)| format!("*.{domain}"))
+}
+
+pub(super) fn find_source<'a>(
+    view: &'a View,
+    hosts: &BTreeMap<String, Tls>,
+    own: &RouteCertificate,
+    settings: &AcmeSettings,
+    now_ns: i64,
+) -> Source<'a> {
+    let rank = |certificate: &RouteCertificate| {
+        let is_current = certificate.issuer == settings.server.directory && certificate.expires_at_ns > now_ns;
+        (settings.preserves(certificate, now_ns), is_current)
+    };
+    let name = wildcard_above(&own.id).unwrap_or_default();
+    let wildcard = view.route_certificates().get(&name).map(AsRef::as_ref);
+    let stored = spares::of(view, &own.id).iter().chain(wildcard).filter(|it| spares::is_reusable(it, now_ns));
+    if let Some(better) = stored.max_by_key(|it| rank(it)).filter(|best| rank(best) > rank(own)) {
+        return Source::Stored(better);
+    }
+    if hosts.get(&name) != Some(&Tls::Acme) || !settings.can_validate(&name) {
+        return Source::OwnOrder;
+    }
+    match wildcard.filter(|wildcard| wildcard.chain_pem != own.chain_pem) {
+        Some(it) if it.issuer == own.issuer && it.renew_at_ns > now_ns => Source::Stored(it),
+        // A failing wildcard must not let the host's own certificate expire.
+        Some(it) if !own.chain_pem.is_empty() && current_backoff(it.backoff.as_ref(), &settings.id).is_some() => {
+            Source::OwnOrder
+        }
+        _ => Source::Wildcard,
+    }
+}

@@ -1,0 +1,77 @@
+//! The swarm's ACME settings, gathered from its spec, its options and their secrets.
+
+use std::net::IpAddr;
+
+use super::sha256_base64url;
+use super::spares::is_valid_acme;
+use super::x509::unbracketed;
+use crate::api::{AcmeChallenge, ProxyOptions, ProxySpec, RouteCertificate};
+use crate::executor::{AcmeServer, is_staging_directory};
+use crate::routes::secrets::find_any_secret;
+use crate::store::View;
+
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+/// The swarm's ACME settings.
+#[derive(Debug, Clone)]
+pub(super) struct AcmeSettings {
+    /// A digest of the settings whose change ends a back-off.
+    pub id: String,
+    pub server: AcmeServer,
+    pub email: String,
+    pub challenge: AcmeChallenge,
+    pub is_staging: bool,
+    options: ProxyOptions,
+}
+
+impl AcmeSettings {
+    /// `None` if the proxy or ACME is off.
+    pub(super) fn from_view(view: &View) -> Option<Self> {
+        let spec = view.enabled_proxy().filter(|spec| !spec.acme_email.is_empty())?;
+        let options = view.proxy_options();
+        let server = acme_server(spec);
+        // A changed port or set of proxies can also repair a failing validation.
+        let proxies = format!("{} {} {}", spec.http_port, spec.https_port, spec.constraints.join("\n"));
+        let all = [
+            server.directory.as_str(),
+            &spec.acme_email,
+            &spec.acme_ca_pem,
+            spec.acme_challenge().as_str_name(),
+            &proxies,
+        ];
+        let solvers = options.dns_solvers.iter().map(|solver| (solver.domain.as_str(), &solver.secret));
+        let secrets = solvers.chain([("", &options.eab_secret)]).filter(|(_, name)| !name.is_empty());
+        let secrets = secrets.map(|(domain, name)| match find_any_secret(view, name) {
+            Ok(secret) => format!("\0{domain} {} {}", secret.id, secret.version),
+            Err(_) => format!("\0{domain}"),
+        });
+        Some(Self {
+            id: sha256_base64url(&String::from_iter([all.join("\0")].into_iter().chain(secrets))),
+            is_staging: is_staging_directory(&server.directory),
+            server,
+            email: spec.acme_email.clone(),
+            challenge: spec.acme_challenge(),
+            options: options.clone(),
+        })
+    }
+
+    /// The name of the provider's secret, if DNS-01 validates this host.
+    pub(super) fn dns_secret(&self, host: &str) -> Option<&str> {
+        let is_name = host != "*" && unbracketed(host).parse::<IpAddr>().is_err();
+        self.options.dns_solver_for(host).filter(|_| is_name).map(|solver| solver.secret.as_str())
+    }
+
+    pub(super) fn can_validate(&self, host: &str) -> bool {
+        !host.starts_with('*') || self.dns_secret(host).is_some()
+    }
+
+    /// Whether this certificate stays in use, because clients would not trust one from the current directory.
+    pub(super) fn preserves(&self, certificate: &RouteCertificate, now_ns: i64) -> bool {
+        self.is_staging && is_valid_acme(certificate, now_ns) && !is_staging_directory(&certificate.issuer)
+    }
+}
+
+pub(super) fn acme_server(spec: &ProxySpec) -> AcmeServer {
+    let directory = if spec.acme_directory.is_empty() { LETS_ENCRYPT } else { &spec.acme_directory };
+    AcmeServer { directory: directory.to_owned(), ca_pem: spec.acme_ca_pem.clone() }
+}

@@ -1,0 +1,64 @@
+//! Spare certificates: those that a host has from other ACME directories than that of its served one.
+//!
+//! They change only together with the host's `RouteCertificate`, whose version therefore guards both.
+
+use std::cmp::Reverse;
+
+use super::driver::put;
+use crate::api::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
+use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+
+/// For each host.
+const SPARES_MAX: usize = 4;
+
+pub(super) fn of<'a>(view: &'a View, host: &str) -> &'a [RouteCertificate] {
+    view.record::<SpareCertificates>(host).map_or(&[], |spares| &spares.certificates)
+}
+
+/// Managers of 0.2.0 know no records.
+pub(super) fn are_supported(view: &View) -> bool {
+    require_min_schema_level(view, RECORDS_SINCE, "spare certificates").is_ok()
+}
+
+/// Whether the certificate is from an ACME server, and has not expired.
+pub(super) fn is_valid_acme(certificate: &RouteCertificate, now_ns: i64) -> bool {
+    certificate.expires_at_ns > now_ns && !certificate.issuer.starts_with(RouteAuthority::INTERNAL)
+}
+
+/// Whether it may be put into service. `route renew` withdraws a key by clearing the time of its renewal.
+pub(super) fn is_reusable(certificate: &RouteCertificate, now_ns: i64) -> bool {
+    is_valid_acme(certificate, now_ns) && certificate.renew_at_ns != 0
+}
+
+/// The certificate without its version, order and back-off.
+pub(super) fn detached(record: &RouteCertificate) -> RouteCertificate {
+    let mut certificate = RouteCertificate { meta: None, backoff: None, ..record.clone() };
+    certificate.clear_order();
+    certificate
+}
+
+/// At most two actions, which store `served` and drop the expired spares. `other` becomes a spare if it is from another directory.
+pub(super) fn replace(
+    view: &View,
+    other: &RouteCertificate,
+    served: RouteCertificate,
+    now_ns: i64,
+) -> Vec<StoreAction> {
+    let stored = of(view, &served.id);
+    let mut certificates = Vec::from_iter(stored.iter().filter(|spare| spare.issuer != other.issuer).cloned());
+    certificates.push(detached(other));
+    certificates.retain(|spare| spare.issuer != served.issuer && is_reusable(spare, now_ns));
+    certificates.sort_by_key(|spare| Reverse(spare.expires_at_ns));
+    certificates.truncate(SPARES_MAX);
+    let change = if certificates.is_empty() {
+        discard(view, &served.id)
+    } else {
+        (certificates != stored && are_supported(view))
+            .then(|| view.put_record(&served.id, SpareCertificates { certificates }))
+    };
+    [put(served)].into_iter().chain(change).collect()
+}
+
+pub(super) fn discard(view: &View, host: &str) -> Option<StoreAction> {
+    view.record::<SpareCertificates>(host).map(|_| remove_record::<SpareCertificates>(host))
+}

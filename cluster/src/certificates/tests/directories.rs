@@ -1,0 +1,90 @@
+//! Changing the ACME directory, and changing back.
+
+use super::rotation::{issued, list};
+use super::{DAY, DIRECTORY, Fixture, HOST, STAGING};
+use crate::api::route_keys_server::RouteKeys;
+use crate::certificates::spares;
+use crate::store::Store;
+
+const SECOND: &str = "https://second.invalid/directory";
+
+fn spare_count(swarm: &Fixture) -> usize {
+    spares::of(&swarm.store.view(), HOST).len()
+}
+
+#[tokio::test(start_paused = true)]
+async fn trying_staging_keeps_the_production_certificate_in_use() {
+    let (swarm, ..) = issued("acme").await;
+    let production = swarm.record(HOST).chain_pem;
+    for directory in [STAGING, DIRECTORY, STAGING, DIRECTORY] {
+        swarm.lead_with(directory).await;
+        swarm.assert_issued(2);
+        assert_eq!(swarm.record(HOST).chain_pem, production);
+        assert_eq!(swarm.warnings().contains("succeeded for 1 of 1"), directory == STAGING);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_that_staging_prevents_is_reported() {
+    let (swarm, ..) = issued("acme").await;
+    swarm.lead_with(STAGING).await;
+    swarm.lead_after(61 * DAY).await;
+    assert!(swarm.error().contains("not renewed while"), "{}", swarm.error());
+    assert_eq!(swarm.record(HOST).issuer, DIRECTORY);
+    swarm.lead_after(30 * DAY).await;
+    assert_eq!((swarm.record(HOST).issuer.as_str(), spare_count(&swarm)), (STAGING, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn returning_to_an_issuer_orders_nothing_and_spares_expire() {
+    let (swarm, ..) = issued("acme").await;
+    let first = swarm.record(HOST).chain_pem;
+    for (directory, tls) in [(SECOND, "acme"), (DIRECTORY, "internal")] {
+        swarm.set_routes(&[HOST], tls).await;
+        swarm.lead_with(directory).await;
+        assert_ne!(swarm.record(HOST).chain_pem, first);
+        swarm.set_routes(&[HOST], "acme").await;
+        swarm.lead_with(DIRECTORY).await;
+        assert_eq!(swarm.record(HOST).chain_pem, first);
+        swarm.assert_issued(2);
+    }
+    swarm.set_routes(&[], "acme").await;
+    swarm.lead_after(91 * DAY).await;
+    assert_eq!((swarm.store.view().route_certificates().len(), spare_count(&swarm)), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_key_does_not_return_with_its_directory() {
+    for renews_first in [true, false] {
+        let (swarm, service, request) = issued("acme").await;
+        let old_key = swarm.record(HOST).key_pem;
+        if !renews_first {
+            swarm.lead_with(SECOND).await;
+        }
+        service.renew_route_key(request()).await.unwrap();
+        swarm.lead_with(SECOND).await;
+        assert_eq!(spare_count(&swarm), 0);
+        swarm.lead_with(DIRECTORY).await;
+        assert_ne!(swarm.record(HOST).key_pem, old_key);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_covers_the_spares() {
+    let (swarm, service, request) = issued("acme").await;
+    swarm.lead_with(SECOND).await;
+    let mut request = request();
+    request.get_mut().fingerprint = list(&service).await.keys.remove(0).fingerprint;
+    service.revoke_route_key(request).await.unwrap();
+    assert_eq!((swarm.server().revoked.len(), spare_count(&swarm)), (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn staging_replaces_nothing_while_a_manager_knows_no_records() {
+    let (swarm, ..) = issued("acme").await;
+    swarm.set_level(2).await;
+    swarm.lead_with(STAGING).await;
+    swarm.assert_issued(1);
+    swarm.lead_with(SECOND).await;
+    assert_eq!((swarm.record(HOST).issuer.as_str(), spare_count(&swarm)), (SECOND, 0));
+}
