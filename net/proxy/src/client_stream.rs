@@ -1,111 +1,164 @@
-//! Follows the boundaries of HTTP/1 requests in a client's stream, for two things that hyper does not offer:
+//! A client's stream, as hyper or h2 gets it.
 //!
-//! - It drops `Content-Length` from a chunked request without a trace. The proxy refuses such a request.
-//! - It closes a connection with unread data, which resets it and can destroy an early response such as 413. The proxy lingers.
-//!
-//! hyper alone decides where a request ends, so a disagreement here cannot smuggle one.
+//! - Input passes through a [`Scanner`].
+//! - Over HTTP/1, interim responses are written between hyper's messages.
+//! - Closing a connection with unread data resets it, which can destroy an early response such as 413. The stream lingers.
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use crate::connection::Connection;
+use crate::exchange::Exchange;
+use crate::lock;
+use crate::scan::{Http1Scanner, Http2Scanner, PREFACE, Scanner};
 
 const LINGER: Duration = Duration::from_secs(5);
-/// The start of a line is enough to recognise the framing headers and a chunk's size.
-const LINE_BYTES: usize = 64;
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Position {
-    #[default]
-    RequestLine,
-    Headers {
-        length: Option<u64>,
-        is_chunked: bool,
-    },
-    ChunkSize,
-    Trailers,
-    Http2,
-}
-
-#[derive(Default)]
-struct Scanner {
-    /// Body bytes before `position`.
-    skip: u64,
-    position: Position,
-    line: Vec<u8>,
-    is_ambiguous: bool,
-}
-
-impl Scanner {
-    fn scan(&mut self, mut data: &[u8]) {
-        while !data.is_empty() && self.position != Position::Http2 {
-            let skipped = self.skip.min(data.len() as u64);
-            self.skip -= skipped;
-            data = &data[skipped as usize..];
-            let end = data.iter().position(|byte| *byte == b'\n');
-            self.line.extend_from_slice(&data[..end.unwrap_or(data.len()).min(LINE_BYTES - self.line.len())]);
-            let Some(end) = end else { return };
-            data = &data[end + 1..];
-            (self.position, self.skip) = self.after_line();
-            self.is_ambiguous |= matches!(self.position, Position::Headers { length: Some(_), is_chunked: true });
-            self.line.clear();
-        }
-    }
-
-    fn after_line(&self) -> (Position, u64) {
-        let line = self.line.trim_ascii_end();
-        let value =
-            |name: &[u8]| line.split_at_checked(name.len()).filter(|(start, _)| start.eq_ignore_ascii_case(name));
-        match (self.position, line) {
-            (Position::RequestLine | Position::Trailers, b"") => (Position::RequestLine, 0),
-            (Position::RequestLine, b"PRI * HTTP/2.0") => (Position::Http2, 0),
-            (Position::RequestLine, _) => (Position::Headers { length: None, is_chunked: false }, 0),
-            (Position::Headers { is_chunked: true, .. }, b"") => (Position::ChunkSize, 0),
-            (Position::Headers { length, .. }, b"") => (Position::RequestLine, length.unwrap_or(0)),
-            (Position::Headers { length, is_chunked }, _) => {
-                let length = value(b"content-length:").map(|(_, digits)| leading_number(digits, 10)).or(length);
-                (Position::Headers { length, is_chunked: is_chunked || value(b"transfer-encoding:").is_some() }, 0)
-            }
-            (Position::ChunkSize, _) => match leading_number(line, 16) {
-                0 => (Position::Trailers, 0),
-                size => (Position::ChunkSize, size.saturating_add(2)),
-            },
-            (Position::Trailers | Position::Http2, _) => (self.position, 0),
-        }
-    }
-
-    fn is_between_requests(&self) -> bool {
-        self.position == Position::RequestLine && self.skip == 0 && self.line.is_empty()
-    }
-}
-
-fn leading_number(text: &[u8], radix: u32) -> u64 {
-    let digits = text.trim_ascii_start().iter().map_while(|byte| char::from(*byte).to_digit(radix));
-    digits.fold(0, |number, digit| number.saturating_mul(radix.into()).saturating_add(digit.into()))
-}
+const FIRST_READ_BYTES: usize = 1024;
 
 /// A TCP or TLS stream.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// The requests' access to a stream that hyper or h2 owns.
+#[derive(Default)]
+pub(crate) struct StreamControl {
+    /// Encoded interim responses, and who waits until they are next to be written.
+    queued: Mutex<(Vec<u8>, Option<Waker>)>,
+    responses: AtomicU64,
+    ping_listeners: Mutex<Vec<Weak<Exchange>>>,
+}
+
+impl StreamControl {
+    /// Has `data` written at hyper's next flush, which follows each poll of its service.
+    pub(crate) fn queue(&self, data: &[u8]) {
+        lock(&self.queued).0.extend(data);
+    }
+
+    /// Ready when the queued data is certain to precede hyper's next message.
+    pub(crate) fn poll_dequeued(&self, context: &Context<'_>) -> Poll<()> {
+        let (data, waker) = &mut *lock(&self.queued);
+        if data.is_empty() {
+            return Poll::Ready(());
+        }
+        *waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    fn dequeue(&self) -> Bytes {
+        let (data, waker) = std::mem::take(&mut *lock(&self.queued));
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        data.into()
+    }
+
+    pub(crate) fn count_response(&self) {
+        self.responses.fetch_add(1, Relaxed);
+    }
+
+    /// Makes the client's HTTP/2 pings restart the exchange's idle timeout.
+    pub(crate) fn count_pings_for(&self, exchange: &Arc<Exchange>) {
+        let mut listeners = lock(&self.ping_listeners);
+        listeners.retain(|listener| listener.strong_count() > 0);
+        listeners.push(Arc::downgrade(exchange));
+    }
+
+    fn record_ping(&self) {
+        lock(&self.ping_listeners).iter().filter_map(Weak::upgrade).for_each(|it| it.record_transfer(0, 0));
+    }
+}
+
 pub(crate) struct ClientStream {
     stream: Box<dyn Stream>,
     connection: Arc<Connection>,
+    control: Arc<StreamControl>,
     scanner: Scanner,
+    /// Input for the next read.
+    scanned: Bytes,
+    /// Input that the scanner could not consume yet: a part of a character or of a frame.
+    unscanned: Vec<u8>,
+    /// Output that precedes hyper's.
+    interim: Bytes,
     linger: Option<Pin<Box<Sleep>>>,
 }
 
 impl ClientStream {
-    pub(crate) fn new(stream: Box<dyn Stream>, connection: Arc<Connection>) -> Self {
-        Self { stream, connection, scanner: Scanner::default(), linger: None }
+    /// Reads until the version of HTTP is known.
+    pub(crate) async fn open(mut stream: Box<dyn Stream>, connection: Arc<Connection>) -> io::Result<Self> {
+        let mut start = Vec::with_capacity(FIRST_READ_BYTES);
+        while start.len() < PREFACE.len() && PREFACE.starts_with(&start) {
+            if stream.read_buf(&mut start).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        let scanner = if start.starts_with(PREFACE) {
+            Scanner::Http2(Http2Scanner::new())
+        } else {
+            Scanner::Http1(Http1Scanner::default())
+        };
+        let (control, scanned, interim) = Default::default();
+        let mut this = Self { stream, connection, control, scanner, scanned, unscanned: start, interim, linger: None };
+        this.receive(&[]);
+        Ok(this)
+    }
+
+    pub(crate) fn is_http2(&self) -> bool {
+        matches!(self.scanner, Scanner::Http2(_))
+    }
+
+    pub(crate) fn control(&self) -> Arc<StreamControl> {
+        self.control.clone()
+    }
+
+    /// Returns how much of `input` the reader can use in place, which is usually all. Any other result is in `scanned`.
+    fn receive(&mut self, input: &[u8]) -> usize {
+        if let Scanner::Http1(scanner) = &mut self.scanner {
+            scanner.responses = self.control.responses.load(Relaxed);
+        }
+        let mut in_place = 0;
+        if self.unscanned.is_empty() {
+            let (consumed, replacement) = self.scanner.scan(input);
+            self.unscanned = input[consumed..].to_vec();
+            match replacement {
+                Some(replacement) => self.scanned = replacement.into(),
+                None => in_place = consumed,
+            }
+        } else {
+            self.unscanned.extend(input);
+            if let (consumed @ 1.., replacement) = self.scanner.scan(&self.unscanned) {
+                let rest = self.unscanned.split_off(consumed);
+                self.scanned = replacement.unwrap_or(std::mem::replace(&mut self.unscanned, rest)).into();
+            }
+        }
+        match &mut self.scanner {
+            Scanner::Http1(scanner) => self.connection.has_ambiguous_request.store(scanner.is_ambiguous, Relaxed),
+            Scanner::Http2(scanner) => {
+                if std::mem::take(&mut scanner.has_ping) {
+                    self.control.record_ping();
+                }
+            }
+        }
+        in_place
+    }
+
+    fn poll_write_interim(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.interim.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.interim))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.interim.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -116,17 +169,26 @@ impl AsyncRead for ClientStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if !self.connection.is_upgraded.load(Relaxed) {
-            self.scanner.scan(&buffer.filled()[start..]);
-            self.connection.has_ambiguous_request.store(self.scanner.is_ambiguous, Relaxed);
+        while self.scanned.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+            if buffer.filled().len() == start || self.connection.is_upgraded.load(Relaxed) {
+                return Poll::Ready(Ok(()));
+            }
+            let in_place = self.receive(&buffer.filled()[start..]);
+            buffer.set_filled(start + in_place);
+            if in_place > 0 {
+                return Poll::Ready(Ok(()));
+            }
         }
+        let length = self.scanned.len().min(buffer.remaining());
+        buffer.put_slice(&self.scanned.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_write_interim(context))?;
         Pin::new(&mut self.stream).poll_write(context, data)
     }
 
@@ -135,6 +197,7 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_write_interim(context))?;
         Pin::new(&mut self.stream).poll_write_vectored(context, data)
     }
 
@@ -143,6 +206,10 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_write_interim(context))?;
+        // hyper flushes only once its own buffer is empty, so the previous response is complete.
+        self.interim = self.control.dequeue();
+        ready!(self.poll_write_interim(context))?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
@@ -150,7 +217,8 @@ impl AsyncWrite for ClientStream {
         let this = self.get_mut();
         if this.linger.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            if this.scanner.is_between_requests() || this.connection.is_upgraded.load(Relaxed) {
+            let is_between_requests = matches!(&this.scanner, Scanner::Http1(it) if it.is_between_requests());
+            if is_between_requests || this.connection.is_upgraded.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -164,27 +232,5 @@ impl AsyncWrite for ClientStream {
             }
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_headers_make_a_request_ambiguous_however_it_is_split() {
-        let both = "POST / HTTP/1.1\r\ntransfer-ENCODING: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n";
-        let length = both.len();
-        let in_bodies = format!(
-            "PUT / HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{both}\
-             PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{length:x};a=b\r\n{both}\r\n0\r\nContent-Length: 1\r\n\r\n"
-        );
-        for size in 1..in_bodies.len() {
-            let mut scanner = Scanner::default();
-            in_bodies.as_bytes().chunks(size).for_each(|part| scanner.scan(part));
-            assert!(!scanner.is_ambiguous && scanner.is_between_requests(), "{size}");
-            both.as_bytes().chunks(size).for_each(|part| scanner.scan(part));
-            assert!(scanner.is_ambiguous, "{size}");
-        }
     }
 }

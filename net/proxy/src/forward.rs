@@ -1,27 +1,36 @@
 //! Sends a request to one of an upstream's backends.
 //!
-//! **Invariant:** a request is sent again only if none of it was sent, or if it is idempotent, has no body and got no response.
+//! **Invariant:** a request is sent again only if the task has certainly not processed it, or if it is idempotent, has no body and got
+//! no response.
 
-use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use http::header::{
+    AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, SET_COOKIE, TE, TRANSFER_ENCODING, UPGRADE,
+};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body;
 use skep_routes::{Protocol, StickyCookie};
 
 use crate::body::{RequestBody, ResponseBody, TaskBody};
+use crate::client_stream::StreamControl;
 use crate::exchange::Exchange;
+use crate::interim::InterimRelay;
 use crate::pool::{Backend, Kind};
 use crate::refusal::Refusal;
 use crate::request::path_and_query;
+use crate::request_body::UploadHold;
+use crate::route::TaskAsHost;
 use crate::upstream::Destination;
 use crate::{Scheme, headers};
 
-/// How often one request is handed to a connection. It may be what crashes the tasks.
+/// How often tasks may process one request. It may be what crashes the tasks.
 const MAX_SENDS: usize = 3;
+/// How often it is handed to a connection, including those that leave it unprocessed.
+const MAX_ATTEMPTS: usize = 6;
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A body of this size fits into any receive window.
 const SHORT_BODY_BYTES: u64 = 16 << 10;
@@ -31,17 +40,29 @@ const NO_TASK: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "The service h
 
 pub(crate) async fn forward(
     mut request: Request<RequestBody>,
-    Destination { upstream, protocol }: &Destination,
+    destination: &Destination,
     sticky: Option<&StickyCookie>,
     exchange: &Arc<Exchange>,
 ) -> Result<Response<ResponseBody>, Refusal> {
-    let state = &exchange.connection.state;
+    let (state, upstream) = (&exchange.connection.state, &destination.upstream);
     let slot = upstream.reserve(state.limits.requests_per_service).ok_or(BUSY)?;
-    let kind = convert(&mut request, *protocol)?;
+    // Some clients end such a request with an empty frame or chunk, and some servers refuse it if it is chunked.
+    if !request.body().is_end_stream() && (request.method().is_safe() || request.method() == Method::DELETE) {
+        Box::pin(request.body_mut().probe()).await?;
+    }
+    let kind = convert(&mut request, destination)?;
+    if kind == Kind::Http2
+        && is_grpc(request.headers())
+        && let Some(client) = request.extensions().get::<Arc<StreamControl>>()
+    {
+        client.count_pings_for(exchange);
+    }
+    let client = request.extensions_mut().remove();
+    let task_as_host = request.extensions_mut().remove();
     let cookie = sticky.and_then(|sticky| headers::cookie(request.headers(), &sticky.name)).map(Vec::from);
     let has_upload = !request.body().is_end_stream();
     let is_repeatable = request.method().is_idempotent() && !has_upload;
-    let (mut tried, mut sends) = (Vec::new(), 0);
+    let (mut tried, mut attempts, mut sends) = (Vec::new(), 0, 0);
     loop {
         let Some(backend) = upstream.choose(cookie.as_deref(), &tried) else {
             // The only task is being replaced, or a new one does not listen yet.
@@ -54,7 +75,7 @@ pub(crate) async fn forward(
         };
         exchange.progress().task = Some(backend.id.clone());
         // After one pooled connection has failed, the others are suspect too.
-        let pooled = if sends == 0 { backend.reuse(kind, is_repeatable) } else { None };
+        let pooled = if attempts == 0 { backend.reuse(kind, is_repeatable) } else { None };
         let is_new = pooled.is_none();
         let mut lease = match pooled {
             Some(lease) => lease,
@@ -70,48 +91,91 @@ pub(crate) async fn forward(
                 }
             },
         };
+        // The backend's own port is translated, so the task would not recognise it.
+        if let Some(TaskAsHost(port)) = task_as_host {
+            set_host(&mut request, SocketAddr::new(backend.address.ip(), port)).map_err(|_| Refusal::BAD_PATH)?;
+        }
         let copy = is_repeatable.then(|| copy_head(&request));
-        sends += 1;
-        match lease.send(request).await {
+        let upload_hold = expect_continue(&mut request);
+        let relay = InterimRelay {
+            exchange: Arc::downgrade(exchange),
+            client: client.clone(),
+            upload_hold: upload_hold.clone(),
+        };
+        attempts += 1;
+        match lease.send(request, relay).await {
+            Ok(response) if has_unknown_coding(response.headers()) => {
+                return Err(record_failure(&io::Error::other("unsupported Transfer-Encoding"), &backend, exchange));
+            }
             Ok(response) => {
+                let hold = upload_hold.map(|hold| hold.abandon.drop_guard());
                 let mut response = response.map(|body| {
-                    ResponseBody::Task(Box::new(TaskBody::new(body, exchange.clone(), lease, has_upload, slot)))
+                    ResponseBody::Task(Box::new(TaskBody::new(body, exchange.clone(), lease, has_upload, hold, slot)))
                 });
                 clean_response(&mut response);
                 if let Some(sticky) = sticky.filter(|_| cookie.as_deref() != Some(backend.cookie.as_bytes())) {
-                    set_sticky_cookie(&mut response, sticky, &backend, exchange.connection.scheme);
+                    set_sticky_cookie(&mut response, sticky, &backend, exchange.origin.scheme);
                 }
                 return Ok(response);
             }
-            Err(mut failure) => {
-                let refusal = record_failure(failure.error(), &backend, exchange);
-                let copy = copy.filter(|_| !failure.error().is_parse());
-                request = failure.take_message().or(copy).filter(|_| sends < MAX_SENDS).ok_or(refusal)?;
-                tried.extend(is_new.then_some(backend));
+            Err(failure) => {
+                let refusal = record_failure(&failure.error, &backend, exchange);
+                // An HTTP/2 server that turns a stream away is alive, and may be the only one.
+                let is_alive = kind == Kind::Http2 && failure.unprocessed.is_some();
+                tried.extend((is_new && !is_alive).then_some(backend));
+                sends += usize::from(failure.unprocessed.is_none());
+                let copy = copy.filter(|_| !failure.is_malformed && sends < MAX_SENDS);
+                let next = failure.unprocessed.map(|request| *request).or(copy);
+                request = next.filter(|_| attempts < MAX_ATTEMPTS).ok_or(refusal)?;
             }
         }
     }
 }
 
+/// Leaves it to the task to start the upload, if the client still waits for that.
+fn expect_continue(request: &mut Request<RequestBody>) -> Option<UploadHold> {
+    request.headers_mut().remove(EXPECT);
+    let hold = request.body_mut().hold()?;
+    request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
+    Some(hold)
+}
+
+fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// The header is not passed on, so the client could not decode such a body.
+fn has_unknown_coding(all: &HeaderMap) -> bool {
+    headers::tokens(all, TRANSFER_ENCODING)
+        .any(|coding| !["chunked", "identity", ""].iter().any(|known| coding.eq_ignore_ascii_case(known)))
+}
+
 /// Converts the request to the backend's version of HTTP.
-fn convert(request: &mut Request<RequestBody>, protocol: Protocol) -> Result<Kind, Refusal> {
+fn convert(request: &mut Request<RequestBody>, destination: &Destination) -> Result<Kind, Refusal> {
     let is_upgrade = request.headers().contains_key(UPGRADE);
-    if protocol == Protocol::H2c && !is_upgrade {
+    // The framing headers are always the proxy's own, so they cannot disagree with the body.
+    let length = request.body().size_hint().exact();
+    let had_length = request.headers_mut().remove(CONTENT_LENGTH).is_some();
+    let needs_length = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
+    if let Some(length) = length.filter(|length| *length > 0 || had_length || needs_length) {
+        request.headers_mut().insert(CONTENT_LENGTH, length.into());
+    }
+    if destination.protocol_for(request.headers()) == Protocol::H2c && !is_upgrade {
+        // HTTP/2 forbids these headers, which a middleware may have added.
+        let accepts_trailers = headers::has_token(request.headers(), TE, "trailers");
+        headers::remove_hop_by_hop(request.headers_mut());
+        request.headers_mut().extend(accepts_trailers.then(|| (TE, HeaderValue::from_static("trailers"))));
+        let scheme = if destination.is_tls() { "https" } else { "http" };
         let host = request.headers_mut().remove(HOST).ok_or(Refusal::BAD_PATH)?;
         let uri =
-            Uri::builder().scheme("http").authority(host.as_bytes()).path_and_query(path_and_query(request.uri()));
+            Uri::builder().scheme(scheme).authority(host.as_bytes()).path_and_query(path_and_query(request.uri()));
         *request.uri_mut() = uri.build().map_err(|_| Refusal::BAD_PATH)?;
         *request.version_mut() = Version::HTTP_2;
         return Ok(Kind::Http2);
     }
     *request.version_mut() = Version::HTTP_11;
-    // The framing headers are always the proxy's own, so they cannot disagree with the body.
-    let length = request.body().size_hint().exact();
-    let had_length = request.headers_mut().remove(CONTENT_LENGTH).is_some();
-    match length {
-        Some(0) if !had_length && request.method().is_safe() => {}
-        Some(length) => _ = request.headers_mut().insert(CONTENT_LENGTH, length.into()),
-        None => _ = request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
+    if length.is_none() {
+        request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     Ok(if request.headers().get_all(AUTHORIZATION).iter().any(authenticates_connection) {
         Kind::Private
@@ -120,6 +184,16 @@ fn convert(request: &mut Request<RequestBody>, protocol: Protocol) -> Result<Kin
     } else {
         Kind::Streaming
     })
+}
+
+/// Changes the host of a converted request.
+fn set_host(request: &mut Request<RequestBody>, address: SocketAddr) -> http::Result<()> {
+    if request.version() == Version::HTTP_2 {
+        *request.uri_mut() = http::uri::Builder::from(request.uri().clone()).authority(address.to_string()).build()?;
+    } else {
+        request.headers_mut().insert(HOST, address.to_string().try_into()?);
+    }
+    Ok(())
 }
 
 fn authenticates_connection(authorization: &HeaderValue) -> bool {
@@ -155,14 +229,11 @@ fn set_sticky_cookie(response: &mut Response<ResponseBody>, sticky: &StickyCooki
 }
 
 /// Notes a failed request for the log and the balancer. Returns the response for the case that it is not sent again.
-fn record_failure(error: &hyper::Error, backend: &Backend, exchange: &Exchange) -> Refusal {
-    let cause = error.source();
-    if let Some(cause) = cause.and_then(|cause| cause.downcast_ref::<io::Error>())
-        && matches!(cause.kind(), io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable)
-    {
-        backend.record_failure(cause);
+fn record_failure(error: &io::Error, backend: &Backend, exchange: &Exchange) -> Refusal {
+    if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable) {
+        backend.record_failure(error);
     }
     let mut progress = exchange.progress();
-    progress.error = Some(format!("request to {} failed: {}", backend.id, cause.unwrap_or(error)));
+    progress.error = Some(format!("request to {} failed: {error}", backend.id));
     progress.upload_error.unwrap_or(Refusal::NO_RESPONSE)
 }

@@ -1,25 +1,31 @@
 //! The connections to one task or external server.
 
+use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::{Request, Response};
-use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use socket2::{Domain, Socket, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpSocket;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
+use tokio_util::sync::DropGuard;
 use tokio_util::task::TaskTracker;
 
 use crate::body::RequestBody;
-use crate::limits::{BUFFER_BYTES, HEADER_BYTES};
+use crate::client_stream::Stream;
+use crate::http1::MAX_HEADERS;
+use crate::http2::client::Http2Connection;
+use crate::incoming::Incoming;
+use crate::interim::InterimRelay;
+use crate::limits::BUFFER_BYTES;
 use crate::lock;
+use crate::task_tls::TaskConnector;
 
 /// Allows for two lost SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -33,8 +39,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// and the request might cross that.
 const FRESH: Duration = Duration::from_secs(1);
 const MAX_IDLE: usize = 256;
-/// The least that HTTP/2 servers should allow (RFC 9113, section 6.5.2).
-const STREAMS_PER_CONNECTION: u32 = 100;
 
 /// Creates a TCP socket.
 pub type SocketFactory = Box<dyn Fn(Domain) -> io::Result<Socket> + Send + Sync>;
@@ -50,6 +54,7 @@ pub(crate) struct Dialer {
 #[derive(Clone)]
 pub(crate) enum Transport {
     Ingress,
+    IngressTls(TaskConnector),
     Host,
     HostTls(TlsConnector, ServerName<'static>),
 }
@@ -80,14 +85,14 @@ struct Pool {
     /// HTTP/1.1 connections, the longest idle first.
     idle: Vec<(http1::SendRequest<RequestBody>, Kind, Instant)>,
     /// HTTP/2 connections, and their last use. Each request in progress holds a reference.
-    shared: Vec<(Arc<http2::SendRequest<RequestBody>>, Instant)>,
+    shared: Vec<(Arc<Http2Connection>, Instant)>,
     is_closed: bool,
     avoided_until: Option<Instant>,
 }
 
 enum Sender {
     Http1(http1::SendRequest<RequestBody>),
-    Http2(Arc<http2::SendRequest<RequestBody>>),
+    Http2(Arc<Http2Connection>),
 }
 
 /// A connection in use by a request.
@@ -95,29 +100,51 @@ pub(crate) struct Lease {
     backend: Arc<Backend>,
     kind: Kind,
     sender: Sender,
+    /// Cancels an HTTP/2 upload if its response is abandoned.
+    upload: Option<DropGuard>,
+}
+
+/// Why a request got no response.
+pub(crate) struct SendFailure {
+    pub error: io::Error,
+    /// The server has answered, but not in HTTP.
+    pub is_malformed: bool,
+    /// The whole request, if the server has certainly not processed it.
+    pub unprocessed: Option<Box<Request<RequestBody>>>,
 }
 
 impl Lease {
-    /// The error has the request if none of it was sent.
     pub(crate) async fn send(
         &mut self,
-        request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
+        mut request: Request<RequestBody>,
+        relay: InterimRelay,
+    ) -> Result<Response<Incoming>, SendFailure> {
         match &mut self.sender {
-            Sender::Http1(sender) => sender.try_send_request(request).await,
-            Sender::Http2(sender) => http2::SendRequest::clone(sender).try_send_request(request).await,
+            Sender::Http1(sender) => {
+                hyper::ext::on_informational(&mut request, move |it| relay.receive(it.status(), it.headers()));
+                let response = sender.try_send_request(request).await.map_err(|mut failure| {
+                    let (unprocessed, error) = (failure.take_message().map(Box::new), failure.error());
+                    let cause = error.source().unwrap_or(error);
+                    let kind = cause.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind);
+                    let is_malformed = error.is_parse();
+                    SendFailure { error: io::Error::new(kind, cause.to_string()), is_malformed, unprocessed }
+                })?;
+                Ok(response.map(Incoming::http1))
+            }
+            Sender::Http2(connection) => {
+                let (response, upload) = Box::pin(connection.send(request, relay)).await?;
+                self.upload = upload;
+                Ok(response)
+            }
         }
     }
 
-    pub(crate) fn is_http2(&self) -> bool {
-        self.kind == Kind::Http2
-    }
-
-    /// Returns the connection to the pool.
-    pub(crate) fn release(self) {
+    /// After a complete response: lets an upload finish, or returns the connection to the pool.
+    pub(crate) fn release(self, is_uploading: bool) {
+        self.upload.map(DropGuard::disarm);
         let Sender::Http1(sender) = self.sender else { return };
         let mut pool = lock(&self.backend.pool);
-        if !pool.is_closed && !sender.is_closed() && self.kind != Kind::Private {
+        if !is_uploading && !pool.is_closed && !sender.is_closed() && self.kind != Kind::Private {
             if pool.idle.len() == MAX_IDLE {
                 pool.idle.remove(0);
             }
@@ -141,7 +168,7 @@ impl Backend {
     pub(crate) fn close_idle(&self, now: Instant) {
         let mut pool = lock(&self.pool);
         pool.idle.retain(|(sender, _, since)| !sender.is_closed() && now - *since < IDLE_TIMEOUT);
-        pool.shared.retain(|(sender, since)| !sender.is_closed() && now - *since < IDLE_TIMEOUT);
+        pool.shared.retain(|(sender, since)| sender.is_open() && now - *since < IDLE_TIMEOUT);
     }
 
     pub(crate) fn has_failed_recently(&self) -> bool {
@@ -158,8 +185,8 @@ impl Backend {
     pub(crate) fn reuse(self: &Arc<Self>, kind: Kind, is_repeatable: bool) -> Option<Lease> {
         let mut pool = lock(&self.pool);
         let sender = if kind == Kind::Http2 {
-            let has_room = |sender: &Arc<_>| Arc::strong_count(sender) <= STREAMS_PER_CONNECTION as usize;
-            let (sender, used) = pool.shared.iter_mut().rfind(|(sender, _)| sender.is_ready() && has_room(sender))?;
+            let has_room = |sender: &Arc<Http2Connection>| Arc::strong_count(sender) <= sender.max_streams();
+            let (sender, used) = pool.shared.iter_mut().rfind(|(sender, _)| sender.is_open() && has_room(sender))?;
             *used = Instant::now();
             Sender::Http2(sender.clone())
         } else {
@@ -167,7 +194,7 @@ impl Backend {
             let (sender, _, since) = pool.idle.remove(index);
             (is_repeatable || since.elapsed() < FRESH).then_some(Sender::Http1(sender))?
         };
-        Some(Lease { backend: self.clone(), kind, sender })
+        Some(Lease { backend: self.clone(), kind, sender, upload: None })
     }
 
     /// A new connection.
@@ -178,7 +205,7 @@ impl Backend {
         if let (Sender::Http2(sender), false) = (&sender, pool.is_closed) {
             pool.shared.push((sender.clone(), Instant::now()));
         }
-        Ok(Lease { backend: self.clone(), kind, sender })
+        Ok(Lease { backend: self.clone(), kind, sender, upload: None })
     }
 
     /// Opens a connection, and closes it without a request.
@@ -187,8 +214,10 @@ impl Backend {
     }
 
     async fn dial(&self, kind: Kind, dialer: &Dialer) -> io::Result<Sender> {
-        let factory =
-            if matches!(self.transport, Transport::Ingress) { &dialer.task_socket } else { &dialer.host_socket };
+        let factory = match self.transport {
+            Transport::Ingress | Transport::IngressTls(_) => &dialer.task_socket,
+            Transport::Host | Transport::HostTls(..) => &dialer.host_socket,
+        };
         let socket = factory(Domain::for_address(self.address))?;
         socket.set_nonblocking(true)?;
         socket.set_tcp_nodelay(true)?;
@@ -199,39 +228,30 @@ impl Backend {
             socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
         }
         let stream = TcpSocket::from_std_stream(socket.into()).connect(self.address).await?;
-        let sender = match (&self.transport, kind) {
-            (Transport::HostTls(connector, name), _) => {
-                start_http1(connector.connect(name.clone(), stream).await?, dialer).await
-            }
-            (_, Kind::Http2) => start_http2(stream, dialer).await,
-            _ => start_http1(stream, dialer).await,
+        let stream: Box<dyn Stream> = match &self.transport {
+            Transport::Ingress | Transport::Host => Box::new(stream),
+            Transport::IngressTls(connector) => Box::new(connector.connect(stream, kind == Kind::Http2).await?),
+            Transport::HostTls(connector, name) => Box::new(connector.connect(name.clone(), stream).await?),
         };
-        sender.map_err(io::Error::other)
+        if kind == Kind::Http2 {
+            let connection = Http2Connection::start(stream, &dialer.drivers).await.map_err(io::Error::other)?;
+            return Ok(Sender::Http2(Arc::new(connection)));
+        }
+        start_http1(stream, dialer).await.map_err(io::Error::other)
     }
 }
 
-async fn start_http1(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    dialer: &Dialer,
-) -> hyper::Result<Sender> {
+async fn start_http1(stream: Box<dyn Stream>, dialer: &Dialer) -> hyper::Result<Sender> {
     let (sender, driver) = http1::Builder::new()
         .title_case_headers(true)
+        // The client gets such headers repaired (RFC 9112, section 5).
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .max_headers(MAX_HEADERS)
+        .max_header_size(BUFFER_BYTES as usize)
         .max_buf_size(BUFFER_BYTES as usize)
         .handshake(TokioIo::new(stream))
         .await?;
     dialer.drivers.spawn(driver.with_upgrades());
     Ok(Sender::Http1(sender))
-}
-
-async fn start_http2(stream: tokio::net::TcpStream, dialer: &Dialer) -> hyper::Result<Sender> {
-    let (sender, driver) = http2::Builder::new(TokioExecutor::new())
-        .initial_stream_window_size(BUFFER_BYTES)
-        // Enough for all streams, so that a client that stops reading holds up no other.
-        .initial_connection_window_size(2 * STREAMS_PER_CONNECTION * BUFFER_BYTES)
-        .max_send_buf_size(BUFFER_BYTES as usize)
-        .max_header_list_size(HEADER_BYTES)
-        .handshake(TokioIo::new(stream))
-        .await?;
-    dialer.drivers.spawn(driver);
-    Ok(Sender::Http2(Arc::new(sender)))
 }

@@ -2,16 +2,13 @@
 
 use std::io::{self, Write};
 use std::net::IpAddr;
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use hyper_util::server::conn::auto;
+use futures::FutureExt;
 use skep_routes::contains_address;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -20,13 +17,11 @@ use crate::access_log::AccessLog;
 use crate::client_stream::{ClientStream, Stream};
 use crate::configuration::Configuration;
 use crate::connection::Connection;
-use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
 use crate::outage::{self, RouteFailure};
 use crate::pool::Dialer;
 use crate::state::State;
-use crate::stream_timeout::StreamExecutor;
 use crate::tls::{ACME_PROTOCOL, TlsServer};
-use crate::{Limits, Metrics, Scheme, SocketFactory, Update, handler, lock, proxy_protocol};
+use crate::{Limits, Metrics, Scheme, SocketFactory, Update, http1, http2, lock, proxy_protocol};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY: Duration = Duration::from_millis(250);
@@ -51,7 +46,6 @@ struct Server {
     state: Arc<State>,
     configuration: Mutex<Configuration>,
     tls: TlsServer,
-    http: auto::Builder<StreamExecutor>,
     permits: Arc<Semaphore>,
 }
 
@@ -63,23 +57,14 @@ impl Proxy {
             tables: Mutex::default(),
             dialer: Dialer { host_socket, task_socket, drivers: TaskTracker::new() },
             access_log: AccessLog::start(access_log)?,
+            buffers: Default::default(),
             unrouted: Mutex::default(),
             clients: TaskTracker::new(),
             retired: CancellationToken::new(),
         });
-        let mut http = auto::Builder::new(StreamExecutor);
-        // The buffer's size is also the limit of a request's head. The connection's deadline replaces the timeout.
-        http.http1().title_case_headers(true).max_buf_size(HEADER_BYTES as usize).header_read_timeout(None);
-        http.http2()
-            .max_concurrent_streams(STREAMS)
-            .max_header_list_size(HEADER_BYTES)
-            .max_send_buf_size(BUFFER_BYTES as usize)
-            .initial_stream_window_size(BUFFER_BYTES)
-            // Larger, so that an upload to a slow task leaves room for the client's other requests.
-            .initial_connection_window_size(16 * BUFFER_BYTES);
         let tls = TlsServer::new(state.clone()).map_err(io::Error::other)?;
         let permits = Arc::new(Semaphore::new(limits.connections));
-        Ok(Self(Arc::new(Server { state, configuration: Mutex::default(), tls, http, permits })))
+        Ok(Self(Arc::new(Server { state, configuration: Mutex::default(), tls, permits })))
     }
 
     /// Changes the configuration for all later requests. Returns why entries could not be used.
@@ -190,20 +175,25 @@ impl Server {
             }
         };
         let connection = Arc::new(Connection::new(self.state.clone(), scheme, addresses, deadline, permit)?);
-        self.serve_requests(ClientStream::new(stream, connection.clone()), &connection).await;
+        let stream = timeout_at(deadline, ClientStream::open(stream, connection.clone())).await.ok()?.ok()?;
+        self.serve_requests(stream, &connection).await;
         Some(())
     }
 
     async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>) {
-        let service = service_fn(|request| Box::pin(handler::handle(connection.clone(), request)));
-        let mut serving = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(stream), service));
+        let closing = Notify::new();
+        let mut serving = if stream.is_http2() {
+            http2::server::serve(stream, connection, closing.notified()).boxed()
+        } else {
+            http1::serve(stream, connection, closing.notified()).boxed()
+        };
         let mut is_closing = false;
         loop {
             // The end of a request can move the deadline closer, but never closer than this.
             let check = connection.deadline().min(Instant::now() + self.state.limits.keep_alive);
             tokio::select! {
                 biased;
-                _ = &mut serving => return,
+                () = &mut serving => return,
                 () = connection.shut_down.notified(), if !is_closing => {}
                 () = sleep_until(check) => {
                     if Instant::now() < connection.deadline() {
@@ -215,7 +205,7 @@ impl Server {
             }
             is_closing = true;
             connection.extend_deadline(Instant::now());
-            serving.as_mut().graceful_shutdown();
+            closing.notify_one();
         }
     }
 }

@@ -105,12 +105,7 @@ async fn ambiguous_requests_are_refused_and_end_the_connection() {
         let response = proxy.send(format!("POST / HTTP/1.1\r\nHost: a.test\r\n{headers}\r\n\r\n0\r\n\r\n{GET}")).await;
         assert!(response.starts_with("HTTP/1.1 400") && !response.contains("task one"), "{headers}: {response}");
     }
-    for start in [
-        "/ HTTP/1.1",
-        "http://b.test/ HTTP/1.1\r\nHost: a.test",
-        "/ HTTP/1.1\r\nHost: a.test:80@b.test",
-        "/ HTTP/1.1\r\nHost: a.test/x",
-    ] {
+    for start in ["/ HTTP/1.1", "/ HTTP/1.1\r\nHost: a.test:80@b.test", "/ HTTP/1.1\r\nHost: a.test/x"] {
         check(&proxy.send(format!("GET {start}\r\n\r\n")).await, &["400 Bad"]);
     }
     let chunked = "GET / HTTP/1.1\r\nHost: a.test\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n";

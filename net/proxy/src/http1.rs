@@ -1,0 +1,91 @@
+//! Serves a client over HTTP/1. hyper cannot send interim responses, so they are written between its messages.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
+use http::header::{CONNECTION, HOST};
+use http::{HeaderValue, Request, Response, StatusCode};
+use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+
+use crate::body::ResponseBody;
+use crate::client_stream::{ClientStream, StreamControl};
+use crate::connection::Connection;
+use crate::handler;
+use crate::incoming::Incoming;
+use crate::interim::InterimReceiver;
+use crate::limits::HEADER_BYTES;
+
+/// Headers of a request or response. hyper allocates room for all of them for each message.
+pub(crate) const MAX_HEADERS: usize = 500;
+
+/// Returns when the connection has ended or was upgraded. After `closing`, it takes no further request.
+pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, closing: impl Future<Output = ()>) {
+    let control = stream.control();
+    let service = service_fn(|request| Box::pin(respond(request, connection.clone(), control.clone())));
+    let mut serving = Builder::new()
+        .title_case_headers(true)
+        .max_headers(MAX_HEADERS)
+        // The buffer's size is also the limit of a request's head. The connection's deadline replaces the timeout.
+        .max_buf_size(HEADER_BYTES as usize)
+        .header_read_timeout(None)
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    tokio::select! {
+        biased;
+        _ = &mut serving => return,
+        () = closing => {}
+    }
+    Pin::new(&mut serving).graceful_shutdown();
+    serving.await.ok();
+}
+
+async fn respond(
+    request: Request<hyper::body::Incoming>,
+    connection: Arc<Connection>,
+    control: Arc<StreamControl>,
+) -> Result<Response<ResponseBody>, Infallible> {
+    let mut request = request.map(Incoming::http1);
+    // An absolute target overrules `Host` (RFC 9112, section 3.2.2). Several of those remain an error.
+    if request.uri().scheme().is_some() && request.headers().get_all(HOST).iter().count() == 1 {
+        request.headers_mut().remove(HOST);
+    }
+    let interim = InterimReceiver::attach(&mut request);
+    let mut awaits_continue = request.body().expectation.is_some();
+    let mut handling = pin!(handler::handle(connection, request));
+    let Ok(mut response) = poll_fn(|context| {
+        let result = handling.as_mut().poll(context);
+        for response in interim.take(context) {
+            match response.status() {
+                // hyper sends this one itself.
+                StatusCode::CONTINUE => awaits_continue = false,
+                _ => control.queue(&encode(&response)),
+            }
+        }
+        result
+    })
+    .await;
+    poll_fn(|context| control.poll_dequeued(context)).await;
+    // The client may now send its body or omit it, so the start of its next request is unknown.
+    if awaits_continue && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    control.count_response();
+    Ok(response)
+}
+
+fn encode(response: &Response<()>) -> Vec<u8> {
+    let (code, reason) = (response.status().as_u16(), response.status().canonical_reason().unwrap_or_default());
+    let mut head = format!("HTTP/1.1 {code} {reason}\r\n").into_bytes();
+    for (name, value) in response.headers() {
+        for byte in name.as_str().bytes() {
+            head.push(if matches!(head.last(), Some(b'\n' | b'-')) { byte.to_ascii_uppercase() } else { byte });
+        }
+        head.extend([b": ", value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend(b"\r\n");
+    head
+}

@@ -1,0 +1,5 @@
+//! HTTP/2 with clients and tasks. It uses h2 directly: hyper passes on no interim responses, and does not return a refused request.
+
+pub(crate) mod client;
+mod send;
+pub(crate) mod server;

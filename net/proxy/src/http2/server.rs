@@ -1,0 +1,116 @@
+//! Serves a client over HTTP/2.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use h2::server::{Builder, SendResponse};
+use h2::{Reason, RecvStream};
+use http::header::{CONTENT_LENGTH, DATE};
+use http::{HeaderValue, Request, Response};
+use hyper::body::Body;
+use jiff::fmt::rfc2822::DateTimePrinter;
+use tokio_util::task::TaskTracker;
+
+use super::send::BodySender;
+use crate::body::ResponseBody;
+use crate::client_stream::ClientStream;
+use crate::connection::Connection;
+use crate::exchange::Exchange;
+use crate::incoming::Incoming;
+use crate::interim::InterimReceiver;
+use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
+use crate::{handler, headers};
+
+/// Returns when the connection and its streams have ended. After `closing`, it sends GOAWAY.
+pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, closing: impl Future<Output = ()>) {
+    let control = stream.control();
+    let handshake = Builder::new()
+        .max_concurrent_streams(STREAMS)
+        .max_header_list_size(HEADER_BYTES)
+        .max_send_buffer_size(BUFFER_BYTES as usize)
+        .initial_window_size(BUFFER_BYTES)
+        // Larger, so that an upload to a slow task leaves room for the client's other requests.
+        .initial_connection_window_size(16 * BUFFER_BYTES)
+        .handshake(stream);
+    let Ok(mut session) = handshake.await else { return };
+    let mut closing = pin!(closing.fuse());
+    let streams = TaskTracker::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut closing => session.graceful_shutdown(),
+            next = session.accept() => {
+                let Some(Ok((mut request, reply))) = next else { break };
+                request.extensions_mut().insert(control.clone());
+                streams.spawn(Box::pin(serve_stream(request, reply, connection.clone())));
+            }
+        }
+    }
+    // This resets the remaining streams.
+    drop(session);
+    streams.close();
+    streams.wait().await;
+}
+
+async fn serve_stream(request: Request<RecvStream>, mut reply: SendResponse<Bytes>, connection: Arc<Connection>) {
+    let (head, stream) = request.into_parts();
+    let body = Incoming::http2(stream, &head.headers);
+    let mut request = Request::from_parts(head, body);
+    let response = {
+        let interim = InterimReceiver::attach(&mut request);
+        let mut handling = pin!(handler::handle(connection, request));
+        poll_fn(|context| {
+            if reply.poll_reset(context).is_ready() {
+                return Poll::Ready(None);
+            }
+            let result = handling.as_mut().poll(context);
+            for response in interim.take(context) {
+                reply.send_informational(response).ok();
+            }
+            result.map(Result::ok)
+        })
+        .await
+    };
+    if let Some(response) = response {
+        send_response(response, reply).await;
+    }
+}
+
+async fn send_response(response: Response<ResponseBody>, mut reply: SendResponse<Bytes>) {
+    let (mut head, mut body) = response.into_parts();
+    let exchange = head.extensions.remove::<Arc<Exchange>>();
+    let is_empty = body.is_end_stream();
+    // A middleware may have added some.
+    headers::remove_hop_by_hop(&mut head.headers);
+    if !head.headers.contains_key(DATE) {
+        head.headers.extend(date().map(|date| (DATE, date)));
+    }
+    if !is_empty && let Some(length) = body.size_hint().exact() {
+        head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    let mut sender = match reply.send_response(Response::from_parts(head, ()), is_empty) {
+        Ok(_) if is_empty => return,
+        Ok(stream) => BodySender::new(stream),
+        Err(_) => return reply.send_reset(Reason::INTERNAL_ERROR),
+    };
+    // If the client stops reading, the body is no longer polled, so its own timer cannot fire.
+    let idle = async {
+        exchange.as_ref()?.idle().await;
+        Some(())
+    };
+    tokio::select! {
+        biased;
+        () = poll_fn(|context| sender.poll(&mut body, context)) => {}
+        Some(()) = idle => reply.send_reset(Reason::CANCEL),
+    }
+}
+
+fn date() -> Option<HeaderValue> {
+    #[expect(clippy::disallowed_methods, reason = "nothing is decided by this time")]
+    let now = jiff::Timestamp::now();
+    DateTimePrinter::new().timestamp_to_rfc9110_string(&now).ok()?.try_into().ok()
+}

@@ -1,0 +1,79 @@
+//! A body as it arrives from a client or a task, over either version of HTTP.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::RecvStream;
+use http::HeaderMap;
+use http::header::CONTENT_LENGTH;
+use hyper::body::{Body, Frame, SizeHint};
+
+use crate::body::{BodyError, NextFrame};
+use crate::interim::InterimSender;
+
+pub(crate) struct Incoming {
+    source: Source,
+    /// Set while the client waits for `100 Continue`, which the first read sends.
+    pub expectation: Option<InterimSender>,
+}
+
+enum Source {
+    Http1(hyper::body::Incoming),
+    Http2 { stream: RecvStream, remaining: Option<u64>, has_read_data: bool },
+}
+
+impl Incoming {
+    pub(crate) fn http1(body: hyper::body::Incoming) -> Self {
+        Self { source: Source::Http1(body), expectation: None }
+    }
+
+    /// h2 resets a stream whose data disagrees with its `Content-Length`.
+    pub(crate) fn http2(stream: RecvStream, headers: &HeaderMap) -> Self {
+        let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let remaining = length.or_else(|| stream.is_end_stream().then_some(0));
+        Self { source: Source::Http2 { stream, remaining, has_read_data: false }, expectation: None }
+    }
+
+    /// At most trailers or an empty frame follow.
+    pub(crate) fn has_no_more_data(&self) -> bool {
+        self.size_hint().exact() == Some(0) || self.is_end_stream()
+    }
+}
+
+impl Body for Incoming {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
+        if let Some(client) = self.expectation.take() {
+            client.send_continue();
+        }
+        match &mut self.source {
+            Source::Http1(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
+            Source::Http2 { stream, remaining, has_read_data } => {
+                if !*has_read_data && let Some(data) = ready!(stream.poll_data(context)?) {
+                    stream.flow_control().release_capacity(data.len()).ok();
+                    *remaining = remaining.map(|bytes| bytes.saturating_sub(data.len() as u64));
+                    return Poll::Ready(Some(Ok(Frame::data(data))));
+                }
+                *has_read_data = true;
+                Poll::Ready(ready!(stream.poll_trailers(context))?.map(|trailers| Ok(Frame::trailers(trailers))))
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.source {
+            Source::Http1(body) => body.is_end_stream(),
+            Source::Http2 { stream, .. } => stream.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.source {
+            Source::Http1(body) => body.size_hint(),
+            Source::Http2 { remaining, .. } => remaining.map(SizeHint::with_exact).unwrap_or_default(),
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Interim (1xx) responses, on their way from a task to the client.
+//!
+//! **Invariant:** each request has its own queue, so a late interim response cannot reach the connection's next request.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Waker};
+
+use http::header::{CONTENT_LENGTH, EXPECT};
+use http::{HeaderMap, Request, Response, StatusCode, Version};
+
+use crate::exchange::Exchange;
+use crate::incoming::Incoming;
+use crate::request_body::UploadHold;
+use crate::{headers, lock};
+
+/// For one request. Interim responses have no flow control, so these also bound the memory for a client that does not read.
+const MAX_RESPONSES: usize = 1000;
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// Counted for each header, as HTTP/2 does.
+const HEADER_OVERHEAD: usize = 32;
+
+#[derive(Default)]
+struct Queue {
+    responses: VecDeque<Response<()>>,
+    total_responses: usize,
+    total_bytes: usize,
+    waker: Option<Waker>,
+}
+
+impl Queue {
+    fn push(&mut self, status: StatusCode, headers: HeaderMap) {
+        let mut response = Response::new(());
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        self.responses.push_back(response);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// The client's end of the queue.
+pub(crate) struct InterimReceiver(Arc<Mutex<Queue>>);
+
+impl InterimReceiver {
+    /// Gives the request the other end, unless it is of HTTP/1.0, which has no interim responses.
+    pub(crate) fn attach(request: &mut Request<Incoming>) -> Self {
+        let queue = Arc::default();
+        if request.version() != Version::HTTP_10 {
+            let sender = InterimSender(Arc::downgrade(&queue));
+            // The last header decides, as it does for hyper.
+            let expectation = request.headers().get_all(EXPECT).iter().next_back();
+            if expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
+                && !request.body().has_no_more_data()
+            {
+                request.body_mut().expectation = Some(sender.clone());
+            }
+            request.extensions_mut().insert(sender);
+        }
+        Self(queue)
+    }
+
+    /// The queued responses. The next one wakes `context`.
+    pub(crate) fn take(&self, context: &Context<'_>) -> VecDeque<Response<()>> {
+        let mut queue = lock(&self.0);
+        queue.waker = Some(context.waker().clone());
+        std::mem::take(&mut queue.responses)
+    }
+}
+
+/// An extension of a client's request. It does nothing after the final response.
+#[derive(Clone)]
+pub(crate) struct InterimSender(Weak<Mutex<Queue>>);
+
+impl InterimSender {
+    pub(crate) fn send_continue(self) {
+        if let Some(queue) = self.0.upgrade() {
+            lock(&queue).push(StatusCode::CONTINUE, HeaderMap::new());
+        }
+    }
+
+    fn send(&self, status: StatusCode, headers: &HeaderMap) {
+        let Some(queue) = self.0.upgrade() else { return };
+        let mut queue = lock(&queue);
+        let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD);
+        let total_bytes = queue.total_bytes + sizes.sum::<usize>();
+        if queue.total_responses < MAX_RESPONSES && total_bytes <= MAX_HEADER_BYTES {
+            queue.total_responses += 1;
+            queue.total_bytes = total_bytes;
+            let mut headers = headers.clone();
+            headers::remove_hop_by_hop(&mut headers);
+            headers.remove(CONTENT_LENGTH);
+            queue.push(status, headers);
+        }
+    }
+}
+
+/// Receives a task's interim responses.
+#[derive(Clone)]
+pub(crate) struct InterimRelay {
+    pub exchange: Weak<Exchange>,
+    /// `None` for the proxy's own requests, such as forward authentication.
+    pub client: Option<InterimSender>,
+    pub upload_hold: Option<UploadHold>,
+}
+
+impl InterimRelay {
+    pub(crate) fn receive(&self, status: StatusCode, headers: &HeaderMap) {
+        if let Some(exchange) = self.exchange.upgrade() {
+            exchange.record_transfer(0, 0);
+        }
+        match (status, &self.upload_hold, &self.client) {
+            // The client gets its own 100 when its body is read, and so never gets two.
+            (StatusCode::CONTINUE, Some(hold), _) => hold.start.cancel(),
+            (StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS, ..) | (.., None) => {}
+            (.., Some(client)) => client.send(status, headers),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! A request's body, from the client to a task.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::StatusCode;
+use hyper::body::{Body, Frame, SizeHint};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::body::{BodyError, NextFrame};
+use crate::exchange::Exchange;
+use crate::incoming::Incoming;
+use crate::refusal::Refusal;
+
+/// How long a task has to answer `Expect: 100-continue`. Some never do.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request that probably has no body waits for the end of its stream.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The most that is recorded of a streamed body, to send it again.
+const REPLAY_BYTES: usize = 256 << 10;
+
+const BROKEN_BODY: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete or malformed.\n");
+
+/// The default is empty.
+#[derive(Default)]
+pub(crate) struct RequestBody {
+    /// Already read from the client. It precedes `source`.
+    prefix: Bytes,
+    source: Option<Box<Source>>,
+    recording: Option<Recording>,
+}
+
+struct Source {
+    incoming: Incoming,
+    exchange: Arc<Exchange>,
+    /// The bytes that may still follow.
+    allowance: u64,
+    /// Delays the first read.
+    hold: Option<BoxFuture<'static, Result<(), Refusal>>>,
+}
+
+/// Decides on an upload that waits for `100 Continue`. Each token takes effect when it is cancelled.
+#[derive(Clone, Default)]
+pub(crate) struct UploadHold {
+    pub start: CancellationToken,
+    /// Has no effect once the upload has started.
+    pub abandon: CancellationToken,
+}
+
+/// What was read since [`RequestBody::record`].
+struct Recording {
+    prefix: Bytes,
+    /// A copy, because a small frame can hold on to a large buffer.
+    streamed: Vec<u8>,
+}
+
+impl RequestBody {
+    pub(crate) fn new(incoming: Incoming, exchange: &Arc<Exchange>) -> Self {
+        if incoming.has_no_more_data() {
+            return Self::default();
+        }
+        exchange.progress().is_uploading = true;
+        let source = Source { incoming, exchange: exchange.clone(), allowance: u64::MAX, hold: None };
+        Self { source: Some(Box::new(source)), ..Self::default() }
+    }
+
+    pub(crate) fn buffered(content: Bytes) -> Self {
+        Self { prefix: content, ..Self::default() }
+    }
+
+    /// A copy of an empty or buffered body.
+    pub(crate) fn try_clone(&self) -> Option<Self> {
+        self.source.is_none().then(|| Self::buffered(self.prefix.clone()))
+    }
+
+    /// Limits what is still to be read from the client.
+    pub(crate) fn limit(&mut self, bytes: u64) {
+        if let Some(source) = &mut self.source {
+            source.allowance = source.allowance.min(bytes);
+        }
+    }
+
+    /// If the client waits for `100 Continue`, delays that until there is a decision or the task has had its time.
+    pub(crate) fn hold(&mut self) -> Option<UploadHold> {
+        let source = self.source.as_mut().filter(|source| source.incoming.expectation.is_some())?;
+        let hold = UploadHold::default();
+        let UploadHold { start, abandon } = hold.clone();
+        source.hold = Some(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = start.cancelled() => Ok(()),
+                () = abandon.cancelled() => Err(Refusal::NO_RESPONSE),
+                () = sleep(CONTINUE_TIMEOUT) => Ok(()),
+            }
+        }));
+        Some(hold)
+    }
+
+    /// Waits briefly for the start of a body of unknown length, to learn whether it is empty.
+    pub(crate) async fn probe(&mut self) -> Result<(), Refusal> {
+        let is_unknown = |incoming: &Incoming| incoming.size_hint().exact().is_none() && incoming.expectation.is_none();
+        if self.prefix.is_empty()
+            && self.source.as_ref().is_some_and(|source| is_unknown(&source.incoming))
+            && let Ok(data) = timeout(PROBE_TIMEOUT, std::future::poll_fn(|context| self.poll_source(context))).await
+        {
+            self.prefix = data?.unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    /// Makes [`Self::rewind`] possible.
+    pub(crate) fn record(&mut self) {
+        self.recording = Some(Recording { prefix: self.prefix.clone(), streamed: Vec::new() });
+    }
+
+    pub(crate) fn stop_recording(&mut self) {
+        self.recording = None;
+    }
+
+    /// The body as it was at [`Self::record`], unless too much was read since.
+    pub(crate) fn rewind(mut self) -> Option<Self> {
+        let Recording { prefix, streamed } = self.recording.take()?;
+        self.prefix = if streamed.is_empty() { prefix } else { [&prefix[..], &streamed].concat().into() };
+        Some(self)
+    }
+
+    /// The client's next data, which is never empty.
+    fn poll_source(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
+        while let Some(source) = &mut self.source {
+            let data = ready!(source.poll_data(context)).inspect_err(|refusal| {
+                source.exchange.progress().upload_error = Some(*refusal);
+                self.recording = None;
+            })?;
+            if data.is_none() || source.incoming.has_no_more_data() {
+                source.exchange.progress().is_uploading = false;
+                self.source = None;
+            }
+            if let Some(data) = data.filter(|data| !data.is_empty()) {
+                self.recording.take_if(|it| it.prefix.len() + it.streamed.len() + data.len() > REPLAY_BYTES);
+                if let Some(recording) = &mut self.recording {
+                    recording.streamed.extend_from_slice(&data);
+                }
+                return Poll::Ready(Ok(Some(data)));
+            }
+        }
+        Poll::Ready(Ok(None))
+    }
+}
+
+impl Source {
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
+        if let Some(hold) = &mut self.hold {
+            let decision = ready!(hold.as_mut().poll(context));
+            self.hold = None;
+            decision?;
+        }
+        let frame = ready!(Pin::new(&mut self.incoming).poll_frame(context)).transpose().map_err(|_| BROKEN_BODY)?;
+        // Trailers are dropped: some servers merge them into the headers, which a client could then forge.
+        let data = frame.and_then(|frame| frame.into_data().ok());
+        let length = data.as_ref().map_or(0, Bytes::len);
+        self.allowance = self.allowance.checked_sub(length as u64).ok_or(Refusal::TOO_LARGE)?;
+        self.exchange.record_transfer(length, 0);
+        Poll::Ready(Ok(data))
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
+        let data = if self.prefix.is_empty() {
+            ready!(self.poll_source(context)).map_err(|refusal| refusal.1.trim_end())?
+        } else {
+            Some(std::mem::take(&mut self.prefix))
+        };
+        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.prefix.is_empty() && self.source.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let rest = self.source.as_ref().map_or(Some(0), |source| source.incoming.size_hint().exact());
+        rest.map(|rest| SizeHint::with_exact(rest + self.prefix.len() as u64)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,183 @@
+//! Follows the boundaries of HTTP/1 requests. It escapes their targets, and detects a chunked request with `Content-Length`, which
+//! hyper drops without a trace.
+//!
+//! **Invariant:** no byte of a body or a tunnel changes. hyper decides where a request ends, and after anything that it might read
+//! differently, nothing more is escaped.
+
+use super::{Step, target};
+
+/// The start of a line is enough to recognise the framing headers and a chunk's size.
+const LINE_BYTES: usize = 64;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Position {
+    #[default]
+    Start,
+    Method,
+    Target {
+        is_query: bool,
+    },
+    Version,
+    Headers {
+        length: Option<u64>,
+        is_chunked: bool,
+    },
+    ChunkSize,
+    Trailers,
+}
+
+#[derive(Default)]
+pub(crate) struct Http1Scanner {
+    /// Body bytes before `position`.
+    skip: u64,
+    position: Position,
+    line: Vec<u8>,
+    is_uncertain: bool,
+    requests: u64,
+    /// The number of the last request with `Upgrade`. Until its response, what follows may belong to a tunnel.
+    last_upgrade: u64,
+    /// How many requests have been answered.
+    pub responses: u64,
+    pub is_ambiguous: bool,
+}
+
+impl Http1Scanner {
+    pub(super) fn step(&mut self, input: &[u8]) -> Step {
+        if self.skip > 0 {
+            let skipped = self.skip.min(input.len() as u64);
+            self.skip -= skipped;
+            return Step::Pass(skipped as usize);
+        }
+        match self.position {
+            Position::Start if matches!(input, [b'\r' | b'\n', ..]) => Step::Pass(1),
+            Position::Start | Position::Method => {
+                let Some(end) = input.iter().position(|byte| *byte == b' ') else {
+                    self.position = Position::Method;
+                    return Step::Pass(input.len());
+                };
+                self.requests += 1;
+                self.position = Position::Target { is_query: false };
+                Step::Pass(end + 1)
+            }
+            Position::Target { is_query } => self.step_in_target(input, is_query),
+            _ => {
+                let end = input.iter().position(|byte| *byte == b'\n');
+                self.line.extend_from_slice(&input[..end.unwrap_or(input.len()).min(LINE_BYTES - self.line.len())]);
+                let Some(end) = end else { return Step::Pass(input.len()) };
+                (self.position, self.skip) = self.after_line();
+                self.is_ambiguous |= matches!(self.position, Position::Headers { length: Some(_), is_chunked: true });
+                self.line.clear();
+                Step::Pass(end + 1)
+            }
+        }
+    }
+
+    fn step_in_target(&mut self, input: &[u8], is_query: bool) -> Step {
+        let may_escape = !self.is_uncertain && self.last_upgrade <= self.responses;
+        let end = if may_escape { input.iter().position(|byte| *byte <= b' ') } else { Some(0) };
+        // The next input may complete a character.
+        let undecided = || input.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+        let part = &input[..end.unwrap_or_else(|| input.len() - undecided())];
+        self.position = match end {
+            Some(_) => Position::Version,
+            None if part.is_empty() => return Step::Incomplete,
+            None => Position::Target { is_query: is_query || part.contains(&b'?') },
+        };
+        target::escape(part, is_query).map_or(Step::Pass(part.len()), |new| Step::Replace(part.len(), new))
+    }
+
+    fn after_line(&mut self) -> (Position, u64) {
+        let (line, is_cut) = (self.line.trim_ascii_end(), self.line.len() == LINE_BYTES);
+        let value =
+            |name: &[u8]| line.split_at_checked(name.len()).filter(|(start, _)| start.eq_ignore_ascii_case(name));
+        match (self.position, line) {
+            (Position::Headers { is_chunked: true, .. }, b"") => (Position::ChunkSize, 0),
+            (Position::Headers { length, .. }, b"") => (Position::Start, length.unwrap_or(0)),
+            (Position::Headers { length, is_chunked }, _) => {
+                let declared = value(b"content-length:").map(|(_, digits)| leading_number(digits, 10));
+                self.is_uncertain |= is_cut && declared.is_some();
+                if value(b"upgrade:").is_some() {
+                    self.last_upgrade = self.requests;
+                }
+                let is_chunked = is_chunked || value(b"transfer-encoding:").is_some();
+                (Position::Headers { length: declared.or(length), is_chunked }, 0)
+            }
+            (Position::ChunkSize, _) => {
+                self.is_uncertain |= is_cut && line.iter().all(u8::is_ascii_hexdigit);
+                match leading_number(line, 16) {
+                    0 => (Position::Trailers, 0),
+                    size => (Position::ChunkSize, size.saturating_add(2)),
+                }
+            }
+            (Position::Trailers, _) => {
+                // Here a line feed alone does not end a line for hyper.
+                self.is_uncertain |= is_cut || self.line[line.len()..] != *b"\r";
+                (if line.is_empty() { Position::Start } else { Position::Trailers }, 0)
+            }
+            _ => (Position::Headers { length: None, is_chunked: false }, 0),
+        }
+    }
+
+    pub(crate) fn is_between_requests(&self) -> bool {
+        self.position == Position::Start && self.skip == 0
+    }
+}
+
+fn leading_number(text: &[u8], radix: u32) -> u64 {
+    let digits = text.trim_ascii_start().iter().map_while(|byte| char::from(*byte).to_digit(radix));
+    digits.fold(0, |number, digit| number.saturating_mul(radix.into()).saturating_add(digit.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scan::Scanner;
+
+    /// Two requests with this body.
+    fn uploads(body: &str) -> String {
+        let length = body.len();
+        format!(
+            "PUT / HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}\
+             PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{length:x};a=b\r\n{body}\r\n0\r\nContent-Length: 1\r\n\r\n"
+        )
+    }
+
+    #[test]
+    fn only_headers_make_a_request_ambiguous_however_it_is_split() {
+        let both = "POST / HTTP/1.1\r\ntransfer-ENCODING: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n";
+        let in_bodies = uploads(both);
+        for size in 1..in_bodies.len() {
+            let mut scanner = Scanner::Http1(Http1Scanner::default());
+            scanner.scan_in_parts(in_bodies.as_bytes(), size);
+            assert!(matches!(&scanner, Scanner::Http1(it) if !it.is_ambiguous && it.is_between_requests()), "{size}");
+            scanner.scan_in_parts(both.as_bytes(), size);
+            assert!(matches!(&scanner, Scanner::Http1(it) if it.is_ambiguous), "{size}");
+        }
+    }
+
+    #[test]
+    fn only_targets_are_escaped_however_the_stream_is_split() {
+        let before = uploads("GET /<> HTTP/1.1\r\n\r\n");
+        let with = |target: &[u8]| [before.as_bytes(), b"\r\nG`T ", target, b" HTTP/1.1\r\nA: <\xff\r\n\r\n"].concat();
+        let input = with(b"/`\"\xe2\x82\xac\xe2\x82?`\"<\xff\xe2");
+        for size in 1..=input.len() {
+            let output = Scanner::Http1(Http1Scanner::default()).scan_in_parts(&input, size);
+            assert_eq!(output, with("/%60\"€%E2%82?`%22%3C%FF%E2".as_bytes()), "{size}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_escaped_where_a_body_or_tunnel_might_continue() {
+        let zeros = "0".repeat(LINE_BYTES);
+        for start in [
+            format!("Content-Length: {zeros}99\r\n\r\n"),
+            format!("Transfer-Encoding: chunked\r\n\r\n{zeros}99\r\n\r\n"),
+            "Transfer-Encoding: chunked\r\n\r\n0\r\nA: b\n\r\n".into(),
+            "Transfer-Encoding: chunked\r\n\r\n0\r\n \r\n".into(),
+            "Upgrade: tcp\r\n\r\n".into(),
+        ] {
+            let input = [b"PUT / HTTP/1.1\r\n", start.as_bytes(), b"GET /<\xe2"].concat();
+            assert_eq!(Scanner::Http1(Http1Scanner::default()).scan(&input), (input.len(), None), "{start}");
+        }
+    }
+}

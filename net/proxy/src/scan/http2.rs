@@ -1,0 +1,166 @@
+//! Follows the frames of HTTP/2. It escapes `:path`, and notices pings, which h2 answers without a trace.
+//!
+//! **Invariant:** HPACK's dynamic table stays as the client has it, so a path that the client adds to the table is not escaped.
+
+use std::borrow::Cow;
+
+use super::{Step, huffman, target};
+
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEAD_BYTES: usize = 9;
+/// The default of `SETTINGS_MAX_FRAME_SIZE`.
+const PAYLOAD_BYTES: usize = 16 << 10;
+const HEADERS: u8 = 1;
+const PING: u8 = 6;
+const FLAG_ACK: u8 = 0x01;
+const FLAG_PADDED: u8 = 0x08;
+const FLAG_PRIORITY: u8 = 0x20;
+/// `:path` is among these, after at most two table size updates and the other pseudo-headers.
+const LEADING_FIELDS: usize = 7;
+
+pub(crate) struct Http2Scanner {
+    /// Bytes before the next frame.
+    skip: usize,
+    pub has_ping: bool,
+}
+
+impl Http2Scanner {
+    pub(crate) fn new() -> Self {
+        Self { skip: PREFACE.len(), has_ping: false }
+    }
+
+    pub(super) fn step(&mut self, input: &[u8]) -> Step {
+        if self.skip == 0 {
+            let Some(&[high, middle, low, kind, flags, ..]) = input.first_chunk::<FRAME_HEAD_BYTES>() else {
+                return Step::Incomplete;
+            };
+            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+            if kind == HEADERS && length <= PAYLOAD_BYTES {
+                let Some(frame) = input.get(..FRAME_HEAD_BYTES + length) else { return Step::Incomplete };
+                return escape_path(frame, flags)
+                    .map_or(Step::Pass(frame.len()), |new| Step::Replace(frame.len(), new));
+            }
+            self.has_ping |= kind == PING && flags & FLAG_ACK == 0;
+            self.skip = FRAME_HEAD_BYTES + length;
+        }
+        let skipped = self.skip.min(input.len());
+        self.skip -= skipped;
+        Step::Pass(skipped)
+    }
+}
+
+/// `None` leaves a HEADERS frame as it is, for h2 to accept or refuse.
+fn escape_path(frame: &[u8], flags: u8) -> Option<Vec<u8>> {
+    let is_padded = flags & FLAG_PADDED != 0;
+    let start = FRAME_HEAD_BYTES + usize::from(is_padded) + if flags & FLAG_PRIORITY == 0 { 0 } else { 5 };
+    let end = frame.len().checked_sub(if is_padded { usize::from(*frame.get(FRAME_HEAD_BYTES)?) } else { 0 })?;
+    let mut block = Block(frame.get(start..end)?);
+    block.seek_path()?;
+    let before = &frame[..end - block.0.len()];
+    let path = target::escape(&block.string()?, false)?;
+    let mut new = [before, &encode_length(path.len()), &path, &frame[end - block.0.len()..]].concat();
+    let length = new.len() - FRAME_HEAD_BYTES;
+    new[..3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
+    (length <= PAYLOAD_BYTES).then_some(new)
+}
+
+/// The unread part of a header block (RFC 7541, sections 5 and 6).
+struct Block<'a>(&'a [u8]);
+
+impl<'a> Block<'a> {
+    /// Advances to the value of a literal `:path` that does not enter the dynamic table.
+    fn seek_path(&mut self) -> Option<()> {
+        for _ in 0..LEADING_FIELDS {
+            match *self.0.first()? {
+                0x80.. => _ = self.integer(0x7f)?,
+                0x20..0x40 => _ = self.integer(0x1f)?,
+                first => {
+                    let enters_table = first >= 0x40;
+                    let is_path = match self.integer(if enters_table { 0x3f } else { 0x0f })? {
+                        0 => *self.string()? == *b":path",
+                        static_index => matches!(static_index, 4 | 5),
+                    };
+                    if is_path {
+                        return (!enters_table).then_some(());
+                    }
+                    self.encoded_string()?;
+                }
+            }
+        }
+        None
+    }
+
+    fn integer(&mut self, mask: u8) -> Option<usize> {
+        let mut value = usize::from(self.0.split_off_first()? & mask);
+        if value < usize::from(mask) {
+            return Some(value);
+        }
+        for shift in [0, 7, 14] {
+            let byte = self.0.split_off_first()?;
+            value += usize::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Some(value);
+            }
+        }
+        None
+    }
+
+    fn encoded_string(&mut self) -> Option<&'a [u8]> {
+        let length = self.integer(0x7f)?;
+        self.0.split_off(..length)
+    }
+
+    fn string(&mut self) -> Option<Cow<'a, [u8]>> {
+        let is_huffman = self.0.first()? & 0x80 != 0;
+        let bytes = self.encoded_string()?;
+        Some(if is_huffman { huffman::decode(bytes)?.into() } else { bytes.into() })
+    }
+}
+
+/// The length of a string without Huffman coding.
+fn encode_length(length: usize) -> Vec<u8> {
+    let Some(mut rest) = length.checked_sub(0x7f) else { return vec![length as u8] };
+    let mut bytes = vec![0x7f];
+    while rest >= 0x80 {
+        bytes.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    bytes.push(rest as u8);
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scan::Scanner;
+
+    /// A frame with padding and a priority. `name` is the start of the field that has the path.
+    fn frame(kind: u8, name: &[u8], path: &str) -> Vec<u8> {
+        let start = b"\x02\0\0\0\0\x10\x3f\xe1\x1f\x82\x41\x01<";
+        let payload = [start, name, &encode_length(path.len()), path.as_bytes(), b"\x86\0\0"].concat();
+        let head = [kind, FLAG_PADDED | FLAG_PRIORITY, 0, 0, 0, 1];
+        [&(payload.len() as u32).to_be_bytes()[1..], &head, &payload].concat()
+    }
+
+    #[test]
+    fn only_paths_outside_the_dynamic_table_are_escaped_however_the_stream_is_split() {
+        let stream = |path: &str| {
+            let unchanged = [frame(0, b"\x04", "/<"), frame(HEADERS, b"\x44", "/<")].concat();
+            let changed = [&b"\x04"[..], b"\x15", b"\0\x05:path"].map(|name| frame(HEADERS, name, path)).concat();
+            [PREFACE, &unchanged, &changed].concat()
+        };
+        let (input, expected) = (stream(&"/<".repeat(70)), stream(&"/%3C".repeat(70)));
+        for size in 1..=input.len() {
+            assert_eq!(Scanner::Http2(Http2Scanner::new()).scan_in_parts(&input, size), expected, "{size}");
+        }
+    }
+
+    #[test]
+    fn a_cut_path_or_one_that_would_outgrow_its_frame_is_left_to_h2() {
+        let (whole, flags) = (frame(HEADERS, b"\x04", "/<<<"), FLAG_PADDED | FLAG_PRIORITY);
+        for end in FRAME_HEAD_BYTES..=whole.len() {
+            assert_eq!(escape_path(&whole[..end], flags).is_some(), end >= whole.len() - 1, "{end}");
+        }
+        assert_eq!(escape_path(&frame(HEADERS, b"\x04", &"<".repeat(6000)), flags), None);
+    }
+}

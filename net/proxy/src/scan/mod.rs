@@ -1,0 +1,64 @@
+//! Follows the messages in a client's stream before hyper or h2 parses them, for what those do not offer.
+
+mod http1;
+mod http2;
+mod huffman;
+mod target;
+
+pub(crate) use http1::Http1Scanner;
+pub(crate) use http2::{Http2Scanner, PREFACE};
+
+/// What becomes of the start of the input.
+pub(crate) enum Step {
+    /// So many bytes stay as they are.
+    Pass(usize),
+    /// So many bytes are replaced.
+    Replace(usize, Vec<u8>),
+    /// That depends on further input.
+    Incomplete,
+}
+
+pub(crate) enum Scanner {
+    Http1(Http1Scanner),
+    Http2(Http2Scanner),
+}
+
+impl Scanner {
+    /// Returns how many bytes were consumed, and their replacement if they change. The rest must start the next input.
+    pub(crate) fn scan(&mut self, input: &[u8]) -> (usize, Option<Vec<u8>>) {
+        let (mut consumed, mut output) = (0, None::<Vec<u8>>);
+        while let (done, rest @ [_, ..]) = input.split_at(consumed) {
+            let step = match self {
+                Self::Http1(scanner) => scanner.step(rest),
+                Self::Http2(scanner) => scanner.step(rest),
+            };
+            consumed += match step {
+                Step::Pass(length) => {
+                    if let Some(output) = &mut output {
+                        output.extend_from_slice(&rest[..length]);
+                    }
+                    length
+                }
+                Step::Replace(length, new) => {
+                    output.get_or_insert_with(|| done.to_vec()).extend(new);
+                    length
+                }
+                Step::Incomplete => break,
+            };
+        }
+        (consumed, output)
+    }
+
+    /// The output for an input that arrives in parts of `size` bytes.
+    #[cfg(test)]
+    fn scan_in_parts(&mut self, input: &[u8], size: usize) -> Vec<u8> {
+        let (mut pending, mut output) = (Vec::new(), Vec::new());
+        for part in input.chunks(size) {
+            pending.extend(part);
+            let (consumed, replacement) = self.scan(&pending);
+            let original = pending.drain(..consumed).collect();
+            output.extend(replacement.unwrap_or(original));
+        }
+        output
+    }
+}
