@@ -13,7 +13,7 @@ use crate::model::{
     VirtualIp, is_on_ingress_network,
 };
 use crate::reconciler::Decision;
-use crate::routes::{RouteResolver, target_ports};
+use crate::routes::{RouteResolver, ports_to_open};
 use crate::store::{View, ViewChanges, update};
 
 /// Tracks the services that need another allocation pass; the others are fully allocated.
@@ -27,6 +27,8 @@ pub(super) struct EndpointAllocator {
     resolver: RouteResolver,
     /// The routes of the last pass.
     routes: Arc<Resolved>,
+    /// Whether the proxy was on in the last pass, and whether Traefik's labels were read.
+    proxy_settings: (bool, bool),
 }
 
 impl EndpointAllocator {
@@ -47,8 +49,14 @@ impl EndpointAllocator {
         self.open.clear();
         self.found.clear();
         for service in services {
-            let outcome =
-                allocate_endpoint(view, service, target_ports(&self.routes, service), ingress, spaces, &mut ports);
+            let outcome = allocate_endpoint(
+                view,
+                service,
+                ports_to_open(view, &self.routes, service),
+                ingress,
+                spaces,
+                &mut ports,
+            );
             let (given, error) = match &outcome {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
@@ -70,10 +78,15 @@ impl EndpointAllocator {
     /// A service's route ports also depend on other services' routes and on the swarm's settings.
     fn reopen_changed_route_targets(&mut self, view: &View) {
         let before = std::mem::replace(&mut self.routes, self.resolver.resolve(view));
+        let settings = (view.enabled_proxy().is_some(), view.reads_traefik_labels());
+        if std::mem::replace(&mut self.proxy_settings, settings) != settings {
+            self.open.extend(self.routes.ports.keys().map(|id| ServiceId::from(id.as_str())));
+        }
         if !Arc::ptr_eq(&before, &self.routes) {
             let (old, new) = (&before.ports, &self.routes.ports);
             let changed = old.keys().chain(new.keys()).filter(|id| old.get(*id) != new.get(*id));
-            self.open.extend(changed.map(|id| ServiceId::from(id.as_str())));
+            let served = self.routes.served_targets.difference(&before.served_targets);
+            self.open.extend(changed.chain(served).map(|id| ServiceId::from(id.as_str())));
         }
     }
 

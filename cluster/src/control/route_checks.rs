@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
 use crate::routes::errors::NO_INGRESS_NETWORK;
 use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
-use crate::routes::{RouteResolver, target_ports};
+use crate::routes::{RouteResolver, ports_to_open, target_ports};
 use crate::store::View;
 
 impl ControlService {
@@ -53,7 +53,9 @@ impl ControlService {
                 .and_then(|secret| check_secret(secret, &key.1))
                 .map_err(|reason| Error::bad_argument(format!("route {}: {reason}", route.matcher)))?;
         }
-        Ok(target_ports(&after, service))
+        // A service that takes a route over must be reachable before it wins the conflict.
+        let takes_over = after.conflicts.iter().any(|it| it.service_ids[1] == id && is_with_peer(&it.service_ids));
+        Ok(if takes_over { target_ports(&after, service) } else { ports_to_open(view, &after, service) })
     }
 
     /// Refuses a version of a secret that a route could not use. The services in `except` are about to be updated.
@@ -65,7 +67,7 @@ impl ControlService {
         let mut checked = BTreeSet::new();
         for (service, route) in resolved.services.iter().flat_map(|it| it.routes.iter().map(move |route| (it, route))) {
             for (_, mut usage) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
-                if usage != SecretUse::Users && except.contains(&service.service_id) {
+                if matches!(usage, SecretUse::Certificate(_)) && except.contains(&service.service_id) {
                     // Its host may change together with the certificate.
                     usage = SecretUse::Certificate("*".to_owned());
                 }
@@ -119,6 +121,7 @@ fn secrets_of_service<'a>(resolved: &'a Resolved, id: &str) -> BTreeMap<(&'a str
 fn check_secret(secret: &Blob, usage: &SecretUse) -> Result<(), String> {
     match usage {
         SecretUse::Users => users_from_secret(secret).map(drop),
+        SecretUse::Roots => crate::routes::roots::roots_from_secret(secret).map(drop),
         SecretUse::Certificate(host) => certificates::parse_bundle(secret_data(secret)?, host)
             .map(drop)
             .map_err(|reason| format!("secret {}: {reason}", secret.name())),

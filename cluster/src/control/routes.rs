@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools;
 use skep_routes::config::ServiceRoutes;
-use skep_routes::{Middleware, Resolved, Route, Tls};
+use skep_routes::{Middleware, Resolved, Route, Severity, Tls, TraefikConfig};
 use tonic::{Request, Response, Status};
 
 use super::{ControlService, propose_error_to_api};
@@ -67,20 +67,20 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
         .services
         .iter()
         .flat_map(|service| service.routes.iter().map(move |route| route_status(view, service, route, now_ns)));
-    let refused = resolved.problems.iter().filter_map(|problem| {
-        let service = view.services().get(problem.service_id.as_str())?;
+    let refused = resolved.problems.iter().map(|problem| {
+        let service = view.services().get(problem.service_id.as_str());
         let is_this_route = |route: &String| {
             *route == problem.name || skep_routes::route_name(route).is_ok_and(|name| name == problem.name)
         };
-        Some(RouteStatus {
+        RouteStatus {
             name: problem.name.clone(),
             service_id: problem.service_id.clone(),
-            service_name: service.name().to_owned(),
+            service_name: service_name(view, &problem.service_id).to_owned(),
             tls: Tls::Off.to_string(),
             error: problem.message.clone(),
-            from_labels: !service.spec.routes.iter().any(is_this_route),
+            from_labels: !service.is_some_and(|service| service.spec.routes.iter().any(is_this_route)),
             ..RouteStatus::default()
-        })
+        }
     });
     let mut routes: Vec<_> = served.chain(refused).collect();
     routes.sort_by(|a, b| a.name.split('/').cmp(b.name.split('/')));
@@ -90,22 +90,54 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
             vec!["the proxy is off, so no route is served: turn it on with `skep swarm update --proxy on`".to_owned()]
         }
     };
+    warnings.extend(newer_options_warning(view, resolved));
     warnings.extend(unread_labels_warning(view));
+    warnings.extend(crate::routes::options::fallback_warning(view, now_ns));
+    warnings.extend(certificates::warnings(view, &resolved.certificates, now_ns));
+    warnings.extend(difference_warnings(view, resolved));
     ListRoutesResponse { routes, warnings }
+}
+
+/// The routers of Traefik's files have their provider's name as their service's ID.
+fn service_name<'a>(view: &'a View, id: &'a str) -> &'a str {
+    view.services().get(id).map_or(id, |service| service.name())
+}
+
+/// The differences from Traefik that no route shows as its error.
+fn difference_warnings(view: &View, resolved: &Resolved) -> Vec<String> {
+    let mut differences = resolved.differences.iter().filter_map(|difference| {
+        let origin = match (difference.severity, difference.service_id.as_str()) {
+            (Severity::Warning | Severity::Refused, "") => "Traefik's configuration".to_owned(),
+            (Severity::Warning, id) => format!("service {}", service_name(view, id)),
+            _ => return None,
+        };
+        Some(format!("{origin}: {}: {}", difference.subject, difference.message))
+    });
+    let mut warnings = differences.by_ref().take(NAMES_MAX).collect_vec();
+    if let count @ 1.. = differences.count() {
+        warnings.push(format!("and {count} more: see `skep route check`"));
+    }
+    warnings
 }
 
 fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64) -> RouteStatus {
     let (host, tls) = (route.matcher.host.to_string(), &route.tls);
     let certificate = certificates::status(view, &host, tls, now_ns);
     let tasks = route.target.as_ref().map_or(Ok(0), |target| count_backends(view, target));
-    let auth_errors = route.middlewares.iter().filter_map(|middleware| match middleware {
+    let helper_errors = route.middlewares.iter().filter_map(|middleware| match middleware {
+        Middleware::ErrorPages(pages) => Some(match &pages.target {
+            Some(target) => format!("error-page: {}", count_backends(view, target).err()?),
+            None => "error-page: its service is missing or ambiguous: deploy it, or use its full name".to_owned(),
+        }),
         Middleware::ForwardAuth(auth) => {
             Some(format!("forward-auth: {}", count_backends(view, auth.target.as_ref()?).err()?))
         }
         _ => None,
     });
-    let errors =
-        configuration_errors(view, route).chain([certificate.error]).chain(tasks.clone().err()).chain(auth_errors);
+    let errors = configuration_errors(view, route)
+        .chain([certificate.error])
+        .chain(tasks.clone().err().filter(|_| route.error.is_none()))
+        .chain(helper_errors);
     RouteStatus {
         name: route.matcher.to_string(),
         host,
@@ -129,6 +161,9 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
             _ if !node.supports_routes() => {
                 "an older release of skep runs no proxy, and routes do not reach its tasks: upgrade it"
             }
+            _ if is_selected(node) && node.ignores_proxy_options(view.proxy_options()) => {
+                "an older release of skep does not support the settings for fronts, so it runs no proxy: upgrade it"
+            }
             Some(report) if is_selected(node) && !report.proxy_error.is_empty() => &report.proxy_error,
             _ => continue,
         };
@@ -145,18 +180,40 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
     warnings
 }
 
+/// Names the proxies of 0.2.0, if a route has an option that they lack.
+fn newer_options_warning(view: &View, resolved: &Resolved) -> Option<String> {
+    let is_selected = proxy_node_filter(view.enabled_proxy()?);
+    let is_old = |node: &Node| node.description.as_ref().is_some_and(|it| it.level < crate::store::RECORDS_SINCE);
+    let proxies = view.nodes().values().filter(|node| node.supports_routes() && !node.is_down() && is_selected(node));
+    let nodes = proxies.filter(|node| is_old(node)).map(|node| node.hostname()).collect_vec();
+    if nodes.is_empty() {
+        return None;
+    }
+    let routes = resolved.services.iter().flat_map(|service| &service.routes);
+    let names = routes.filter(|it| it.is_refused_by_release_0_2()).map(|it| it.matcher.to_string()).collect_vec();
+    (!names.is_empty()).then(|| {
+        format!(
+            "{}: an older release of skep lacks an option of {}, and answers 503: upgrade it",
+            list_names("node", nodes),
+            list_names("route", names.iter().map(String::as_str).unique().collect())
+        )
+    })
+}
+
 fn unread_labels_warning(view: &View) -> Option<String> {
     if view.reads_traefik_labels() {
         return None;
     }
     let labelled = view.services_in_group(&ServiceGroup::WithTraefikLabels);
     let unread = labelled.filter(|it| {
-        !it.pending_delete && it.spec.routes.is_empty() && !parse_declaration(&it.id, &it.spec, true).is_empty()
+        !it.pending_delete
+            && it.spec.routes.is_empty()
+            && !parse_declaration(&it.id, &it.spec, Some(&TraefikConfig::default())).is_empty()
     });
     let names: Vec<_> = unread.map(|service| service.name()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "{}: Traefik's labels are not read: use `skep swarm update --proxy-labels traefik`",
+            "{}: Traefik's labels are not read: see `skep route check`, and use `skep swarm update --proxy-labels traefik`",
             list_names("service", names)
         )
     })

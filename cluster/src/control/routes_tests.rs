@@ -15,7 +15,7 @@ use crate::model::{
 
 const USERS: &str = "ada:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=\n";
 
-fn spec(name: &str, routes: &[&str]) -> ServiceSpec {
+pub(super) fn spec(name: &str, routes: &[&str]) -> ServiceSpec {
     let mut spec = ServiceSpec { routes: routes.iter().map(ToString::to_string).collect(), ..ServiceSpec::default() };
     spec.annotations.name = name.into();
     spec.task.container.image = "busybox".into();
@@ -26,7 +26,7 @@ fn creation(spec: ServiceSpec) -> api::CreateServiceRequest {
     api::CreateServiceRequest { spec: Some(spec.into()) }
 }
 
-async fn create(control: &ControlService, spec: ServiceSpec) -> Result<api::Endpoint, Error> {
+pub(super) async fn create(control: &ControlService, spec: ServiceSpec) -> Result<api::Endpoint, Error> {
     Ok(control.create_service(Request::new(creation(spec))).await?.service.unwrap().endpoint.unwrap())
 }
 
@@ -38,7 +38,7 @@ async fn update(control: &ControlService, spec: ServiceSpec, rollback: bool) -> 
     control.update_service(Request::new(request)).await.map(drop)
 }
 
-async fn set_proxy(control: &ControlService, proxy: ProxySpec) -> Result<(), Error> {
+pub(super) async fn set_proxy(control: &ControlService, proxy: ProxySpec) -> Result<(), Error> {
     let version = control.store.view().cluster().unwrap().meta.version;
     let spec = Some(ClusterSpec { proxy: Some(proxy), ..ClusterSpec::default() });
     control
@@ -47,12 +47,12 @@ async fn set_proxy(control: &ControlService, proxy: ProxySpec) -> Result<(), Err
         .map(drop)
 }
 
-async fn list(control: &ControlService) -> ListRoutesResponse {
+pub(super) async fn list(control: &ControlService) -> ListRoutesResponse {
     control.list_routes(Request::new(api::ListRoutesRequest {})).await.unwrap().into_inner()
 }
 
 #[track_caller]
-fn assert_refused(result: Result<impl Debug, Error>, expected: &str) {
+pub(super) fn assert_refused(result: Result<impl Debug, Error>, expected: &str) {
     let error = result.unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
 }
@@ -167,5 +167,6 @@ async fn a_service_with_broken_labels_can_be_scaled() {
     let error = |name: &str| &routes.iter().find(|route| route.service_name == name).unwrap().error;
     assert!(error("shop").contains("no running task") && !error("broken").is_empty(), "{routes:?}");
     update(&control, ServiceSpec { mode: Mode::Replicated(3), ..labelled("broken", "Host(") }, false).await.unwrap();
-    assert!(create(&control, labelled("another", "Host(")).await.is_err());
+    create(&control, labelled("another", "Host(")).await.unwrap();
+    assert!(list(&control).await.routes.iter().any(|route| route.service_name == "another" && !route.error.is_empty()));
 }

@@ -15,7 +15,7 @@ use crate::model::{
     updated_in_place,
 };
 use crate::reconciler::Decision;
-use crate::routes::{RouteResolver, target_ports};
+use crate::routes::{RouteResolver, ports_to_open};
 use crate::store::{ServiceGroup, View};
 
 /// How the status message of an automatic rollback begins. Its cause follows.
@@ -321,7 +321,7 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
         message += &format!("; service {owner} has its route {route} now");
         false
     });
-    let ports = target_ports(&RouteResolver::default().resolve_with(view, service), service);
+    let ports = ports_to_open(view, &RouteResolver::default().resolve_with(view, service), service);
     if let Some(endpoint) = &mut service.endpoint {
         endpoint.route_ports = ports;
     }

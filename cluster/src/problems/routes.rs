@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_routes::{Middleware, Route, Target};
+use skep_routes::{FILE_PROVIDER, Middleware, Route, Target};
 
 use super::services::State;
 use super::{Context, Evaluation, Kind, Object, list_names};
@@ -34,7 +34,10 @@ pub(super) fn check(context: Context<'_>, found: &mut Evaluation) {
     };
     check_proxies(context, proxy, found);
     for problem in &resolved.problems {
-        let Some(service) = view.services().get(problem.service_id.as_str()) else { continue };
+        let Some(service) = view.services().get(problem.service_id.as_str()) else {
+            add_file_problem(&problem.service_id, &problem.name, &problem.message, found);
+            continue;
+        };
         // While a release moves a route, two services declare it.
         if view.latest_release(super::evaluation::stack_of(service)).is_some_and(crate::store::releases::is_active) {
             found.mark_unknown(Kind::Route, &route_id(service, &problem.name));
@@ -58,6 +61,14 @@ fn add_problem(service: &Service, name: &str, cause: &str, remedy: &str, found: 
     );
 }
 
+/// Adds the problem if it is one of a router in Traefik's imported files, and not of a service that was just removed.
+fn add_file_problem(service_id: &str, name: &str, cause: &str, found: &mut Evaluation) {
+    if service_id == FILE_PROVIDER {
+        let remedy = "correct or remove the router in Traefik's dynamic files, and run `skep route import`";
+        found.add(Kind::Route, Object::new("route", &format!("{FILE_PROVIDER}/{name}"), name), cause, remedy);
+    }
+}
+
 fn correction(service: &Service) -> String {
     format!("see `skep route ls`, and correct the route of service {}", service.name())
 }
@@ -74,6 +85,9 @@ fn check_proxies(context: Context<'_>, proxy: &ProxySpec, found: &mut Evaluation
         let error = node.network_report.as_ref().map_or("", |report| &report.proxy_error);
         if !node.supports_routes() {
             found.add(Kind::Proxy, Object::node(node), "its release of skep has no proxy", "see `skep swarm upgrade`");
+        } else if node.ignores_proxy_options(context.view.proxy_options()) {
+            let cause = "its release of skep does not support the settings for fronts, so it runs no proxy";
+            found.add(Kind::Proxy, Object::node(node), cause, "see `skep swarm upgrade`");
         } else if !error.is_empty() {
             let remedy = "remove the cause, or leave the node out with `skep swarm update --proxy-constraint`";
             found.add(Kind::Proxy, Object::node(node), error, remedy);
@@ -101,9 +115,16 @@ fn check_served_routes(context: Context<'_>, found: &mut Evaluation) {
     }
     let (mut pending, mut unprobed) = (Vec::new(), BTreeMap::new());
     for declared in &context.reports.routes.services {
-        let Some(service) = context.view.services().get(declared.service_id.as_str()) else { continue };
         for route in &declared.routes {
             let name = route.matcher.to_string();
+            // A valid router of Traefik's files counts as a route of its target.
+            let target =
+                route.target.as_ref().filter(|_| declared.service_id == FILE_PROVIDER && route.error.is_none());
+            let id = target.map_or(&declared.service_id, |target| &target.service_id);
+            let Some(service) = context.view.services().get(id.as_str()) else {
+                route.error.iter().for_each(|error| add_file_problem(id, &name, error, found));
+                continue;
+            };
             let refusals = refusals.get(name.as_str()).map_or(&[][..], Vec::as_slice);
             match judge_route(context, service, route, refusals, found) {
                 Finding::Works if !lacks_reports => continue,

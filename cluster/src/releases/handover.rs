@@ -84,8 +84,10 @@ fn node_resources(spec: &ServiceSpec) -> BTreeSet<NodeResource<'_>> {
     mounts.map(|mount| NodeResource::WritableMount(&mount.source)).chain(ports).chain(network).collect()
 }
 
+/// Includes skep's additions to Traefik's routers and services.
 fn is_traefik_label(key: &str) -> bool {
-    key.split_once('.').is_some_and(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
+    let key = key.to_ascii_lowercase();
+    ["traefik.", "skep.routers.", "skep.services."].iter().any(|start| key.starts_with(start))
 }
 
 fn copy_traefik_labels(from: &ServiceSpec, to: &mut ServiceSpec) {

@@ -2,6 +2,7 @@
 
 use skep_routes::{Route, Target};
 
+use super::roots::roots_from_secret;
 use super::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
 use super::serving_port;
 use crate::store::View;
@@ -9,12 +10,14 @@ use crate::store::View;
 pub(crate) const NO_INGRESS_NETWORK: &str =
     "routes need an ingress network: create one with `skep network create --driver overlay --ingress ingress`";
 
-/// The errors in a route's options, and in the secrets with its users.
+/// The errors in a route's options, and in the secrets with its users and its tasks' CA.
 pub(crate) fn configuration_errors(view: &View, route: &Route) -> impl Iterator<Item = String> {
-    let user_errors = secret_uses(route)
-        .filter(|(_, usage)| *usage == SecretUse::Users)
-        .filter_map(|(name, _)| find_secret(view, name).and_then(|secret| users_from_secret(secret)).err());
-    route.error.clone().into_iter().chain(user_errors)
+    let secret_errors = secret_uses(route).filter_map(|(name, usage)| match usage {
+        SecretUse::Users => find_secret(view, name).and_then(|secret| users_from_secret(secret)).err(),
+        SecretUse::Roots => find_secret(view, name).and_then(|secret| roots_from_secret(secret)).err(),
+        SecretUse::Certificate(_) => None,
+    });
+    route.error.clone().into_iter().chain(secret_errors)
 }
 
 /// How many tasks take a target's requests, or why none does.
@@ -39,6 +42,8 @@ pub(crate) fn count_backends(view: &View, target: &Target) -> Result<u32, String
         _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
         (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
         (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),
+        // Its tasks join the ingress network when the proxy is turned on.
+        _ if view.enabled_proxy().is_none() && service.route_ports().is_empty() => Ok(0),
         _ => Err(format!("no task has been updated for this route yet: see `skep service ps {name}`")),
     }
 }

@@ -1,6 +1,10 @@
 //! The swarm's route table, derived from its services. It is never stored: each reader keeps a [`RouteResolver`].
 
+pub(crate) mod context;
 pub(crate) mod errors;
+pub(crate) mod options;
+pub(crate) mod regressions;
+pub(crate) mod roots;
 pub(crate) mod secrets;
 mod settings;
 
@@ -8,8 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools;
-use skep_routes::{Declaration, Resolved, ServiceInput};
+use skep_routes::{Declaration, Resolved, ServiceInput, TraefikConfig};
 
+use self::context::ContextCache;
 pub(crate) use self::settings::check_proxy_spec;
 use crate::model::{PortProtocol, RoutePort, Service, ServiceId, ServiceSpec, Task, is_dirty};
 use crate::store::{Table, View};
@@ -19,7 +24,7 @@ use crate::store::{Table, View};
 #[derive(Default)]
 pub(crate) struct RouteResolver {
     services: Table<ServiceId, Service>,
-    traefik_labels: bool,
+    cache: ContextCache,
     /// The IDs of the services that count as the newest, because they are taking over a route.
     standby: BTreeSet<String>,
     /// Also of services without routes, which a forward-auth URL may name.
@@ -53,31 +58,32 @@ impl RouteResolver {
     }
 
     fn resolve_services(&mut self, view: &View, services: Table<ServiceId, Service>) -> Arc<Resolved> {
-        let has_same_setting = self.traefik_labels == view.reads_traefik_labels();
+        let has_same_setting = !self.cache.update_traefik(view);
+        let has_same_context = !self.cache.update_certificates(view) && has_same_setting;
         let standby = view.standby_services();
-        if has_same_setting && self.standby == standby && self.services.ptr_eq(&services) {
+        if has_same_context && self.standby == standby && self.services.ptr_eq(&services) {
             return self.resolved.clone();
         }
         let count = self.declarations.len();
         self.declarations.retain(|id, _| services.get(id).is_some_and(|service| !service.pending_delete));
-        let mut has_changed = self.declarations.len() != count || self.standby != standby;
+        let mut has_changed = !has_same_context || self.declarations.len() != count || self.standby != standby;
         self.standby = standby;
         for service in services.values().filter(|service| !service.pending_delete) {
             let known = self.declarations.get(&service.id);
             if has_same_setting && known.is_some_and(|(old, _)| Arc::ptr_eq(old, service)) {
                 continue;
             }
-            let declaration = parse_declaration(&service.id, &service.spec, view.reads_traefik_labels());
+            let declaration = parse_declaration(&service.id, &service.spec, self.cache.context.traefik.as_deref());
             has_changed |=
                 known.is_none_or(|(old, parsed)| *parsed != declaration || age_order(old) != age_order(service));
             self.declarations.insert(service.id.clone(), (service.clone(), declaration));
         }
-        (self.services, self.traefik_labels) = (services, view.reads_traefik_labels());
+        self.services = services;
         if has_changed {
             let mut all: Vec<_> = self.declarations.values().collect();
             all.sort_by_key(|(service, _)| (self.standby.contains(service.id.as_str()), age_order(service)));
             let oldest_first: Vec<_> = all.into_iter().map(|(_, declaration)| declaration).collect();
-            self.resolved = Arc::new(skep_routes::resolve(&oldest_first));
+            self.resolved = Arc::new(skep_routes::resolve_with(&oldest_first, &self.cache.context));
         }
         self.resolved.clone()
     }
@@ -89,7 +95,7 @@ fn age_order(service: &Service) -> (bool, i64) {
 }
 
 /// Parses the routes of one spec.
-pub(crate) fn parse_declaration(id: &str, spec: &ServiceSpec, traefik_labels: bool) -> Declaration {
+pub(crate) fn parse_declaration(id: &str, spec: &ServiceSpec, traefik: Option<&TraefikConfig>) -> Declaration {
     let published = spec.endpoint.ports.iter().filter(|port| port.protocol == PortProtocol::Tcp);
     let input = ServiceInput {
         id,
@@ -99,13 +105,28 @@ pub(crate) fn parse_declaration(id: &str, spec: &ServiceSpec, traefik_labels: bo
         routes: &spec.routes,
         published_targets: published.filter_map(|port| port.target_port.try_into().ok()).unique().collect(),
     };
-    Declaration::parse(&input, traefik_labels)
+    Declaration::parse_with(&input, traefik)
 }
 
 /// The ports of a service that proxies connect to; none if its tasks cannot be a target.
 pub(crate) fn target_ports(resolved: &Resolved, service: &Service) -> Vec<RoutePort> {
     let ports = resolved.ports.get(service.id.as_str()).filter(|_| service.spec.unroutable_reason().is_none());
     ports.into_iter().flatten().cloned().map(RoutePort::from).collect()
+}
+
+/// Whether an existing service gets no route ports yet. Its first one replaces its tasks, which Traefik's labels must not cause
+/// while the proxy is off, or while all of its routers are refused.
+fn are_ports_deferred(view: &View, resolved: &Resolved, service: &Service) -> bool {
+    let endpoint = view.services().get(&service.id).and_then(|stored| stored.endpoint.as_ref());
+    view.reads_traefik_labels()
+        && service.spec.routes.is_empty()
+        && endpoint.is_some_and(|endpoint| endpoint.route_ports.is_empty())
+        && (view.enabled_proxy().is_none() || !resolved.served_targets.contains(service.id.as_str()))
+}
+
+/// The [`target_ports`], unless they are deferred.
+pub(crate) fn ports_to_open(view: &View, resolved: &Resolved, service: &Service) -> Vec<RoutePort> {
+    if are_ports_deferred(view, resolved, service) { Vec::new() } else { target_ports(resolved, service) }
 }
 
 /// The container port at which a task takes the requests for one of its service's target ports. An outdated task takes them

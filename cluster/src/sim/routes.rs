@@ -5,9 +5,11 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::*;
-use crate::api::{AssignmentsMessage, assignment::Item};
+use crate::api::{AssignmentsMessage, TraefikConfig, assignment::Item};
 use crate::dispatcher::tables::Directory;
-use crate::model::{EndpointMode, ServiceSpec, TaskId, UpdateConfig, UpdateFailureAction, UpdateState};
+use crate::model::{
+    Cluster, EndpointMode, ProxySpec, ServiceSpec, TaskId, UpdateConfig, UpdateFailureAction, UpdateState,
+};
 use crate::routes::RouteResolver;
 
 fn routed(replicas: u64, route: &str) -> ServiceSpec {
@@ -237,4 +239,37 @@ fn outdated_tasks_serve_through_added_routes_further_updates_and_rollbacks() {
     // Like an automatic rollback, this leaves no previous spec.
     world.abort_service("s").unwrap();
     assert_eq!(backends(&mut directory, &world, 80), serving);
+}
+
+#[test]
+fn traefik_labels_replace_tasks_only_once_the_proxy_serves_them() {
+    let mut spec = replicated(3, "x");
+    let labels = [
+        ("routers.s.rule", "Host(`a`)"),
+        ("routers.s.middlewares", "zip@file"),
+        ("services.s.loadbalancer.server.port", "80"),
+    ];
+    spec.annotations.labels = labels.map(|(key, value)| (format!("traefik.http.{key}"), value.to_owned())).into();
+    let configure = |world: &mut World, enabled: bool, middleware: &str| {
+        let mut cluster = Cluster::clone(world.view.cluster().unwrap());
+        cluster.spec.proxy = Some(ProxySpec { enabled, traefik_labels: true, ..ProxySpec::default() });
+        let dynamic_options = [(format!("http.middlewares.{middleware}.compress"), "true".to_owned())].into();
+        let config = TraefikConfig { dynamic_options, ..TraefikConfig::default() };
+        let record = (world.view.record("") != Some(&config)).then(|| world.view.put_record("", config));
+        world.commit(record.into_iter().chain([crate::store::update(cluster)]).collect());
+    };
+    for (enabled, middleware) in [(false, "zip"), (true, "other")] {
+        let mut world = started(spec.clone());
+        let assert_tasks_stay = |world: &mut World| {
+            let tasks = task_ids(world);
+            configure(world, enabled, middleware);
+            world.ticks(10);
+            assert_eq!(task_ids(world), tasks);
+        };
+        assert_tasks_stay(&mut world);
+        configure(&mut world, true, "zip");
+        assert_rolls_one_by_one(&mut world);
+        assert_tasks_stay(&mut world);
+        assert_eq!(current_backends(&world, 80), [80; 3]);
+    }
 }

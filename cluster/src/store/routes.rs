@@ -1,7 +1,10 @@
 //! Queries about the proxy's settings and the certificates of routes.
 
+use std::sync::Arc;
+
+use super::records::RecordBody;
 use super::{ServiceGroup, Table, View};
-use crate::api::{RouteAuthority, RouteCertificate};
+use crate::api::{Record, RouteAuthority, RouteCertificate, TraefikConfig};
 use crate::model::{ProxySpec, ServiceSpec};
 
 impl View {
@@ -23,6 +26,11 @@ impl View {
         self.cluster().and_then(|cluster| cluster.spec.proxy.as_ref()).is_some_and(|proxy| proxy.traefik_labels)
     }
 
+    /// The record with Traefik's imported configuration, whose address changes whenever it does.
+    pub(crate) fn traefik_record(&self) -> Option<&Arc<Record>> {
+        self.records.get(TraefikConfig::PREFIX)
+    }
+
     /// Whether this spec may declare routes, judged without parsing them.
     pub(crate) fn may_declare_routes(&self, spec: &ServiceSpec) -> bool {
         !spec.routes.is_empty() || self.reads_traefik_labels() && spec.has_traefik_labels()
@@ -31,7 +39,8 @@ impl View {
     /// The same for any service, in constant time.
     pub(crate) fn may_have_routes(&self) -> bool {
         let has = |group| self.services_in_group(&group).next().is_some();
-        has(ServiceGroup::Routed) || self.reads_traefik_labels() && has(ServiceGroup::WithTraefikLabels)
+        has(ServiceGroup::Routed)
+            || self.reads_traefik_labels() && (has(ServiceGroup::WithTraefikLabels) || self.traefik_record().is_some())
     }
 
     pub(crate) fn has_ingress_network(&self) -> bool {

@@ -1,14 +1,16 @@
-//! Warnings for the `x-skep` keys, which have no effect on a single host.
+//! Warnings for the `x-skep` keys and Traefik's labels, which have no effect on a single host.
 
 use skep_compose::extensions::KEY;
 use skep_compose::model::Service;
 use skep_compose::{Project, Warning};
 
+use crate::swarm::routes::traefik::is_traefik_label;
+
 const IGNORED: &str = "ignored: it applies only in a swarm, see `skep stack deploy`";
 
 /// One warning for each key of a service, of its entries and of its volumes.
 pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
-    let mut warnings = Vec::new();
+    let mut warnings = traefik_label_warnings(project, key, service);
     for field in service.extensions.keys() {
         warnings.push(project.warning(&["services", key, KEY, &field], IGNORED));
     }
@@ -36,6 +38,27 @@ pub(super) fn ignored_key_warnings(project: &Project, key: &str, service: &Servi
     warnings
 }
 
+/// Labels of containers get no warning if the project runs Traefik itself, which reads them.
+fn traefik_label_warnings(project: &Project, key: &str, service: &Service) -> Vec<Warning> {
+    const UNREAD: &str =
+        "skep's proxy ignores Traefik's labels outside a swarm: run Traefik itself, or see `skep stack deploy`";
+    let is_routing = |(name, value): (&String, &String)| is_traefik_label(name) && value != "false";
+    let runs_traefik = |service: &Service| {
+        skep_traefik::Service { image: service.image.clone().unwrap_or_default(), ..Default::default() }.is_traefik()
+    };
+    let mut warnings = Vec::new();
+    if service.labels.iter().any(is_routing) && !project.services.values().any(runs_traefik) {
+        warnings.push(project.warning(&["services", key, "labels"], UNREAD));
+    }
+    if service.deploy.as_ref().is_some_and(|deploy| deploy.labels.iter().any(is_routing)) {
+        warnings.push(project.warning(
+            &["services", key, "deploy", "labels"],
+            "Traefik's labels here apply only in a swarm, see `skep stack deploy`",
+        ));
+    }
+    warnings
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -51,6 +74,18 @@ mod tests {
 secrets: {s: {content: a}}
 volumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}
 ";
+
+    #[test]
+    fn traefik_labels_get_a_warning_unless_the_project_runs_traefik() {
+        let count = |labels: &str, other: &str| {
+            let project = project(&format!("services: {{a: {{image: i, {labels}}}, b: {{image: '{other}'}}}}"));
+            ignored_key_warnings(&project, "a", &project.services["a"]).len()
+        };
+        assert_eq!(count("labels: [traefik.enable=true]", "traefik/whoami"), 1);
+        assert_eq!(count("labels: [traefik.enable=true]", "traefik:v3"), 0);
+        assert_eq!(count("labels: [traefik.enable=false]", "i"), 0);
+        assert_eq!(count("deploy: {labels: [traefik.enable=true]}", "traefik:v3"), 1);
+    }
 
     #[test]
     fn each_ignored_key_gets_a_warning_with_its_line() {

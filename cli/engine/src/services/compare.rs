@@ -146,12 +146,17 @@ impl Swarm {
         for task in tasks.iter().filter(|task| task.desired_state() <= TaskState::Running) {
             by_service.entry(&task.service_id).or_default().push(task);
         }
-        let traefik_labels = self.reads_traefik_labels().await?;
+        let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
+        let labelled =
+            if proxy.enabled { self.preview_labels(&Vec::from_iter(wanted.values()), &[]).await? } else { None };
+        let mut labelled = labelled.unwrap_or_default();
         for (id, spec) in wanted {
             // A first route replaces the tasks that are not on the ingress network.
-            let route_ports = resolve_own_routes(spec, traefik_labels)
+            let served = spec.name.as_ref().filter(|name| labelled.served_targets.contains(*name));
+            let route_ports = resolve_own_routes(spec, false)
                 .ports
                 .into_values()
+                .chain(served.and_then(|name| labelled.ports.remove(name)))
                 .flatten()
                 .map(api::RoutePort::from)
                 .collect();

@@ -184,7 +184,8 @@ impl Swarm {
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        let warnings = self.volume_warnings_for_change(None, &spec.0).await?;
+        let mut warnings = self.volume_warnings_for_change(None, &spec.0).await?;
+        warnings.extend(self.changed_label_warnings(None, &spec.0).await?);
         let mut created = self.create_without_volume_warnings(spec, registries, pinning).await?;
         if !warnings.is_empty() {
             created.warnings.get_or_insert_default().extend(warnings);
@@ -359,9 +360,11 @@ impl Swarm {
             warning = self.attach_and_verify_credentials(task, &registries()?).await?;
         }
         let volumes = self.volume_warnings_for_change(Some(service), spec).await?;
+        let differences = self.changed_label_warnings(Some(&present), spec).await?;
         Ok(missing
             .into_iter()
             .chain(volumes)
+            .chain(differences)
             .chain(turned_round)
             .chain(check::cpu_limit_warning(spec))
             .chain(unbalanced)

@@ -34,6 +34,7 @@ impl Swarm {
         let service = self.find_service(name).await?;
         let (spec, mut warnings) = self.prepare_replacement(&service, asked, registries, pinning).await?;
         warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
+        warnings.extend(self.changed_label_warnings(service.spec.as_ref(), &spec).await?);
         self.submit_replacement(&service, version, spec).await?;
         Ok(Changed { id: service.id, warnings })
     }

@@ -1,13 +1,14 @@
 //! Adds routes to a service and removes them.
 
 use skep_cluster::api::ServiceSpec;
-use skep_routes::Tls;
+use skep_routes::{Severity, Tls};
 
 use super::UpdatePurpose;
 use super::edit::{Change, upsert_in_place};
 use crate::client::Swarm;
 use crate::convert::routes::{resolve_own_routes, route_name, to_canonical_routes};
 use crate::convert::service_to_docker::to_docker_spec;
+use crate::docker::service as docker;
 use crate::error::{Error, Result};
 
 impl Swarm {
@@ -43,6 +44,32 @@ impl Swarm {
                 "ACME is off, so no certificate is ordered for {host}: run `skep swarm update --acme-email ADDRESS`"
             )
         }))
+    }
+
+    /// A warning for each of these services' routers that will be refused, and for each label that works differently.
+    pub(crate) async fn label_warnings(&self, specs: &[&docker::ServiceSpec], pruned: &[&str]) -> Result<Vec<String>> {
+        let differences = self.preview_labels(specs, pruned).await?.unwrap_or_default().differences;
+        let is_own = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
+        let own = differences.iter().filter(|it| it.severity > Severity::Note && is_own(&it.service_id));
+        let warnings = own.map(|difference| {
+            let effect = if difference.severity == Severity::Refused { " is not served" } else { "" };
+            format!("service {}: {}{effect}: {}", difference.service_id, difference.subject, difference.message)
+        });
+        Ok(warnings.collect())
+    }
+
+    /// The same for one service, if its labels change.
+    pub(super) async fn changed_label_warnings(
+        &self,
+        before: Option<&ServiceSpec>,
+        spec: &ServiceSpec,
+    ) -> Result<Vec<String>> {
+        if before.is_some_and(|before| before.annotations == spec.annotations) {
+            return Ok(Vec::new());
+        }
+        let mut spec = to_docker_spec(Some(spec));
+        spec.name = spec.name.filter(|name| !name.is_empty()).or_else(|| Some("unnamed".to_owned()));
+        self.label_warnings(&[&spec], &[]).await
     }
 
     /// Removes the routes of these names if the service has them, and changes nothing else.

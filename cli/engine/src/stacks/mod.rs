@@ -39,6 +39,7 @@ mod rollback_checks;
 mod rollback_tests;
 #[cfg(test)]
 mod round_trip_tests;
+mod route_check;
 mod routes;
 mod single_service;
 mod spec;
@@ -71,6 +72,7 @@ pub use self::history::{describe_release_failures, release_state_name};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
 pub use self::remove::RemovedStack;
 pub use self::rollback::RollBackStack;
+pub use self::route_check::services_to_check;
 pub use self::routes::validate_routes;
 pub use self::volumes::{StackVolume, StackVolumes};
 
@@ -236,6 +238,9 @@ impl Swarm {
         if !misplaced.is_empty() && self.reads_traefik_labels().await? {
             wanted.warnings.extend(misplaced);
         }
+        let pruned = state.services.keys().filter(|_| how.prune).map(String::as_str).collect::<Vec<_>>();
+        let differences = self.label_warnings(&Vec::from_iter(&wanted.services), &pruned).await?;
+        wanted.warnings.extend(differences);
         self.pin_stack_images(&mut wanted, &state, how.resolve, pinned, registries).await?;
         built_images::warn_of_moved_tags(project, &built, &state, &mut wanted);
         Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted, rollback: None })

@@ -47,6 +47,6 @@ fn print_stack_config(args: &Config) -> Result<i32> {
 }
 
 /// The stack that the files describe.
-fn load_stack_project(flags: &FileFlags, name: &str) -> Result<Project> {
+pub(super) fn load_stack_project(flags: &FileFlags, name: &str) -> Result<Project> {
     if remote::is_active() { remote::load_stack_project(flags, name) } else { project::load_stack(flags, name) }
 }

@@ -1,0 +1,157 @@
+//! The move from Traefik: `route check`, `route import`, and the warnings of a deployment.
+
+use std::sync::Arc;
+
+use skep_cluster::api::{self, GetRouteContextRequest, ListServicesRequest, SetTraefikConfigRequest};
+pub use skep_routes::Severity;
+use skep_routes::{Context, Resolved, TraefikConfig};
+use skep_traefik::Mount;
+pub use skep_traefik::{Configuration, Entry, FILE_BYTES_MAX, Report, Service, Sources};
+
+use crate::ErrorKind;
+use crate::blobs::BlobKind;
+use crate::client::Swarm;
+use crate::convert::service_to_docker::to_docker_spec;
+use crate::convert::traefik::{mounted_blobs, template_mount, to_checked_service};
+use crate::docker::service::ServiceSpec;
+use crate::error::Result;
+
+/// What a swarm's routes depend on, besides its services. The default stands for a new swarm.
+#[derive(Clone, Default)]
+pub struct RouteContext {
+    /// What `route import` has stored.
+    pub imported: Configuration,
+    version: u64,
+    context: Context,
+}
+
+impl RouteContext {
+    /// Lists the differences for these services. Also returns the configuration to import.
+    pub fn check(&self, services: &[Service], sources: &Sources<'_>) -> (Report, Configuration) {
+        skep_traefik::check(services, sources, &self.imported, self.context.clone())
+    }
+}
+
+/// When [`Swarm::import_traefik`] stores a configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImportMode {
+    /// Never.
+    DryRun,
+    /// If it is complete, and no route would be opened or stop being served.
+    IfSafe,
+    /// Always.
+    Force,
+}
+
+impl Swarm {
+    /// What the routes depend on. A leader of an earlier release has nothing imported.
+    ///
+    /// # Errors
+    /// The leader is unreachable.
+    pub async fn route_context(&self) -> Result<RouteContext> {
+        let stored = match self.client().get_route_context(GetRouteContextRequest {}).await {
+            Err(error) if error.kind() == ErrorKind::NotSupported => api::RouteContext::default(),
+            result => result?,
+        };
+        let api::TraefikConfig { static_options, dynamic_options } = stored.config.unwrap_or_default();
+        let context = Context {
+            traefik: Some(Arc::new(TraefikConfig::parse(&static_options, &dynamic_options))),
+            dns_domains: stored.dns_domains,
+            acme_hosts: stored.acme_hosts.into_iter().collect(),
+            has_fallback_certificate: stored.has_fallback_certificate,
+        };
+        Ok(RouteContext {
+            imported: Configuration { static_options, dynamic_options },
+            version: stored.version,
+            context,
+        })
+    }
+
+    /// All services, oldest first. Those that run Traefik, and the one that `traefik` names, come with their configs.
+    ///
+    /// # Errors
+    /// The leader is unreachable.
+    pub async fn services_to_check(&self, traefik: Option<&str>) -> Result<Vec<Service>> {
+        let mut services = Vec::new();
+        for (mut service, spec) in self.list_oldest_first().await? {
+            if service.is_traefik() || traefik == Some(service.name.as_str()) {
+                for (path, kind, name) in mounted_blobs(&spec) {
+                    service.mounts.insert(path, self.read_mounted_blob(kind, name).await?);
+                }
+            }
+            services.push(service);
+        }
+        Ok(services)
+    }
+
+    async fn read_mounted_blob(&self, kind: BlobKind, name: &str) -> Result<Mount> {
+        if kind == BlobKind::Secret {
+            return Ok(Mount::Unreadable(format!("the secret {name} can be read only from its stack file, with -c")));
+        }
+        let spec = self.get_secret_or_config(kind, name).await?.spec;
+        Ok(if spec.templating.is_some() {
+            template_mount(name)
+        } else {
+            Mount::Content(spec.data.unwrap_or_default().0)
+        })
+    }
+
+    async fn list_oldest_first(&self) -> Result<Vec<(Service, ServiceSpec)>> {
+        let mut listed = self.client().list_services(ListServicesRequest {}).await?.services;
+        listed.sort_by_key(|service| service.meta.map(|meta| meta.created_at_ns));
+        let convert = |stored: &api::Service| {
+            let spec = to_docker_spec(stored.spec.as_ref());
+            let mut service = to_checked_service(&spec);
+            service.is_on_ingress |= stored.endpoint.as_ref().is_some_and(|endpoint| !endpoint.route_ports.is_empty());
+            (service, spec)
+        };
+        Ok(listed.iter().map(convert).collect())
+    }
+
+    /// Replaces the imported configuration, and returns whether it has. Adds the routes that regress to the report.
+    ///
+    /// # Errors
+    /// The configuration is too large, another import has finished since `seen` was read, or a manager is too old.
+    pub async fn import_traefik(
+        &self,
+        seen: &RouteContext,
+        Configuration { static_options, dynamic_options }: Configuration,
+        mode: ImportMode,
+        report: &mut Report,
+    ) -> Result<bool> {
+        let request = SetTraefikConfigRequest {
+            config: Some(api::TraefikConfig { static_options, dynamic_options }),
+            seen_version: seen.version,
+            force: mode == ImportMode::Force,
+            dry_run: mode == ImportMode::DryRun || mode == ImportMode::IfSafe && report.is_incomplete,
+        };
+        let response = self.client().set_traefik_config(request).await?;
+        for (route, effect) in response.regressions {
+            report.add(Severity::Refused, &route, format!("compared with the swarm's current routes, {effect}"));
+        }
+        Ok(response.is_stored)
+    }
+
+    /// The routes that the swarm will have with these specs, with the services' names as their IDs. `None` unless one of
+    /// them has Traefik's labels, and the swarm reads those. The services in `pruned` stay only if they have a spec.
+    pub(crate) async fn preview_labels(&self, specs: &[&ServiceSpec], pruned: &[&str]) -> Result<Option<Resolved>> {
+        let has_labels = specs.iter().any(|spec| spec.labels.iter().flatten().any(|(key, _)| is_traefik_label(key)));
+        if !has_labels || !self.reads_traefik_labels().await? {
+            return Ok(None);
+        }
+        let mut services = Vec::from_iter(self.list_oldest_first().await?.into_iter().map(|(service, _)| service));
+        let has_spec = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
+        services.retain(|service| !pruned.contains(&service.name.as_str()) || has_spec(&service.name));
+        for changed in specs.iter().map(|spec| to_checked_service(spec)) {
+            match services.iter_mut().find(|service| service.name == changed.name) {
+                Some(service) => *service = changed,
+                None => services.push(changed),
+            }
+        }
+        Ok(Some(skep_traefik::resolve(&services, &self.route_context().await?.context)))
+    }
+}
+
+pub(crate) fn is_traefik_label(key: &str) -> bool {
+    key.split_once('.').is_some_and(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
+}

@@ -1,0 +1,74 @@
+//! The `TraefikImport` service: stores Traefik's own configuration.
+
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::idempotency::IdempotencyKey;
+use super::volumes::delegate_unary;
+use super::{ControlService, out_of_sequence_error};
+use crate::api::traefik_import_server::TraefikImport;
+use crate::api::{
+    GetRouteContextRequest, RouteContext, SetTraefikConfigRequest, SetTraefikConfigResponse, TraefikConfig,
+};
+use crate::error::Error;
+use crate::routes::context::base_context;
+use crate::routes::regressions::find_regressions;
+use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+
+const CONFIG_BYTES_MAX: usize = 1 << 20;
+
+delegate_unary! {
+    TraefikImport:
+    get_route_context(GetRouteContextRequest) -> RouteContext;
+    set_traefik_config(SetTraefikConfigRequest) -> SetTraefikConfigResponse;
+}
+
+impl ControlService {
+    pub(super) async fn get_route_context(&self, _: GetRouteContextRequest) -> Result<RouteContext, Error> {
+        let view = self.read_linearizable_view().await?;
+        let context = base_context(&view);
+        Ok(RouteContext {
+            config: view.record("").cloned(),
+            version: stored_version(&view),
+            dns_domains: context.dns_domains,
+            acme_hosts: context.acme_hosts.into_iter().collect(),
+            has_fallback_certificate: context.has_fallback_certificate,
+        })
+    }
+
+    pub(super) async fn set_traefik_config(
+        &self,
+        request: SetTraefikConfigRequest,
+    ) -> Result<SetTraefikConfigResponse, Error> {
+        let config = request.config.unwrap_or_default();
+        if config.encoded_len() > CONFIG_BYTES_MAX {
+            return Err(Error::bad_argument("Traefik's options take more than 1 MiB: leave out the unused files"));
+        }
+        if request.dry_run {
+            let view = self.read_linearizable_view().await?;
+            return Ok(SetTraefikConfigResponse { is_stored: false, regressions: find_regressions(&view, &config) });
+        }
+        let record = Some(&config).filter(|config| config.encoded_len() > 0);
+        let decide = |view: &View| {
+            if view.record("") == record {
+                return Ok((Vec::new(), (true, Default::default())));
+            }
+            require_min_schema_level(view, RECORDS_SINCE, "`route import`")
+                .map_err(|it| Error::conflict(it.to_string()))?;
+            if stored_version(view) != request.seen_version {
+                return Err(out_of_sequence_error("the imported configuration"));
+            }
+            let regressions = find_regressions(view, &config);
+            let is_stored = request.force || regressions.is_empty();
+            let action =
+                record.map_or_else(|| remove_record::<TraefikConfig>(""), |it| view.put_record("", it.clone()));
+            Ok((Vec::from_iter(is_stored.then_some(action)), (is_stored, regressions)))
+        };
+        let (is_stored, regressions) = self.decide_and_commit(decide).await?;
+        Ok(SetTraefikConfigResponse { is_stored, regressions })
+    }
+}
+
+fn stored_version(view: &View) -> u64 {
+    view.traefik_record().and_then(|record| record.meta).map_or(0, |meta| meta.version)
+}

@@ -1,0 +1,58 @@
+//! Reads Traefik's static options from its command line and its variables.
+
+use crate::flat::Options;
+use crate::version1;
+
+/// Whether a repeated flag adds to its value.
+fn is_list(key: &str) -> bool {
+    const ENDS: [&str; 6] = [".trustedips", ".middlewares", ".sans", ".resolvers", ".rootcas", ".cacertificates"];
+    ENDS.iter().any(|end| key.ends_with(end))
+        || ["defaultentrypoints", "constraints", "docker.constraints"].contains(&key)
+}
+
+pub(crate) fn is_traefik_program(path: &str) -> bool {
+    path.rsplit('/').next() == Some("traefik")
+}
+
+/// `command` is the entrypoint followed by the arguments. An error quotes no value.
+pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
+    let mut rest = command.iter().skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh").peekable();
+    let mut options = Options::new();
+    while let Some(argument) = rest.next() {
+        let flag = argument.trim_start_matches('-');
+        if flag.is_empty() || flag == argument {
+            return Err("its command is not a plain list of flags".to_owned());
+        }
+        // A switch does not take the next argument, so `--switch false` does not mean what it seems to.
+        let is_value = |next: &&String| !next.starts_with('-') && !["true", "false"].contains(&next.as_str());
+        let (key, value) =
+            flag.split_once('=').unwrap_or_else(|| (flag, rest.next_if(is_value).map_or("true", |it| it)));
+        let key = key.to_ascii_lowercase();
+        match options.get_mut(&key) {
+            _ if key == "entrypoints" => options.extend(version1::parse_entrypoint(value)?),
+            _ if key == "c" => _ = options.insert("configfile".to_owned(), value.to_owned()),
+            Some(list) if is_list(&key) => list.extend([",", value]),
+            _ => _ = options.insert(key, value.to_owned()),
+        }
+    }
+    Ok(options)
+}
+
+/// Like Traefik, it skips the variables that name no section, such as `TRAEFIK_DOMAIN`.
+pub(crate) fn parse_variables(environment: &[String]) -> Options {
+    const SECTIONS: &str = "accesslog api certificatesresolvers core entrypoints experimental global hostresolver log metrics \
+                            ocsp ping providers serverstransport spiffe tcpserverstransport tracing";
+    let parse = |variable: &String| {
+        let (name, value) = variable.strip_prefix("TRAEFIK_")?.split_once('=')?;
+        let mut key = String::new();
+        for part in name.to_ascii_lowercase().split('_') {
+            match part.parse::<usize>() {
+                _ if key.is_empty() => key.push_str(SECTIONS.split(' ').find(|section| *section == part)?),
+                Ok(_) if key.ends_with(".domains") => key.extend(["[", part, "]"]),
+                _ => key.extend([".", part]),
+            }
+        }
+        Some((key, value.to_owned()))
+    };
+    environment.iter().filter_map(parse).collect()
+}

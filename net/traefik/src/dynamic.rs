@@ -1,0 +1,142 @@
+//! Reads the files and directories of Traefik's file provider.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_routes::Severity;
+
+use crate::files::{Entry, MISSING, Reader, read_text};
+use crate::flat::{self, Options, is_within};
+use crate::report::Report;
+
+/// It also ends a loop of symbolic links.
+const PATHS_MAX: usize = 1000;
+
+pub(crate) fn is_dynamic_key(key: &str) -> bool {
+    ["http", "tcp", "udp", "tls"].iter().any(|section| is_within(key, section))
+}
+
+/// Reads `paths` with `reader`, and the files that they name with `referenced`.
+pub(crate) fn read(paths: &[String], reader: Reader<'_>, referenced: Reader<'_>, report: &mut Report) -> Options {
+    let mut merged = Merged::default();
+    let mut pending = Vec::from_iter(paths.iter().rev().cloned());
+    for _ in 0..PATHS_MAX {
+        let Some(path) = pending.pop() else { break };
+        let extension = flat::extension(&path);
+        let is_configuration = paths.contains(&path) || ["yml", "yaml", "toml"].contains(&extension.as_str());
+        let remedy = "name copies of all dynamic files with --traefik-dynamic";
+        match reader(&path) {
+            Ok(Entry::Directory(names)) => {
+                pending.extend(names.iter().rev().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
+            }
+            Ok(_) if !is_configuration => {}
+            // Any other path that cannot be read may be a directory.
+            Err(_) if !is_configuration && ["json", "pem", "key", "crt", "log"].contains(&extension.as_str()) => {}
+            Ok(Entry::File(bytes)) => match parse(&path, &bytes) {
+                Ok(options) => merged.add(&path, options, report),
+                Err(reason) => report.add_unread(&path, reason),
+            },
+            Ok(Entry::Missing) => report.add_unread(&path, format!("{MISSING}; {remedy}")),
+            Err(reason) => report.add_unread(&path, format!("{reason}; {remedy}")),
+        }
+    }
+    if let Some(path) = pending.last() {
+        report.add_unread(path, format!("there are more than {PATHS_MAX} files and directories: name fewer"));
+    }
+    inline_users(&mut merged.options, referenced, report);
+    merged.options
+}
+
+fn parse(path: &str, bytes: &[u8]) -> Result<Options, String> {
+    let text = flat::decode(bytes)?;
+    // In a comment, only a block can affect other lines.
+    let is_template = |line: &str| {
+        line.split_once("{{")
+            .is_some_and(|(before, after)| !before.trim_start().starts_with('#') || after.contains("end"))
+    };
+    match text.lines().position(is_template) {
+        Some(index) => Err(format!(
+            "line {} is a Go template, which skep does not run: name a copy with the values filled in with --traefik-dynamic",
+            index + 1
+        )),
+        None => flat::parse(path, text),
+    }
+}
+
+#[derive(Default)]
+struct Merged {
+    options: Options,
+    /// The file that defines each router, middleware and so on.
+    origins: BTreeMap<String, String>,
+}
+
+impl Merged {
+    /// Definitions of one name in two files are never mixed.
+    fn add(&mut self, path: &str, mut options: Options, report: &mut Report) {
+        let had_options = !options.is_empty();
+        options.retain(|key, _| is_dynamic_key(key));
+        if had_options && options.is_empty() {
+            return report.add(
+                Severity::Warning,
+                path,
+                "it has no section http, tcp, udp or tls, so it adds no dynamic option",
+            );
+        }
+        report.sources.push(path.to_owned());
+        let mut repeated = BTreeSet::new();
+        for (key, value) in options {
+            let parts = Vec::from_iter(key.split('.').take(3));
+            if parts.len() < 3 && ["", "true"].contains(&value.as_str()) {
+                // An empty section.
+                continue;
+            }
+            if is_within(&key, "tls.certificates") {
+                let message = "tls.certificates is not imported: put each chain and its key in a secret, and name it with \
+                               tls=secret:NAME in a route of its host";
+                report.add(Severity::Warning, path, message);
+            } else if is_within(&key, "tls.stores") {
+                let message = "tls.stores is not imported: put the default certificate and its key in a secret, and name it \
+                               with `skep swarm update --proxy-fallback-cert`";
+                report.add(Severity::Warning, path, message);
+            } else if self.origins.entry(parts.join(".")).or_insert_with(|| path.to_owned()) == path {
+                self.options.insert(key, value);
+            } else {
+                repeated.insert(parts.join("."));
+            }
+        }
+        // Traefik tells names apart by case, so skep cannot be sure that it would choose the same one.
+        for (name, first) in self.origins.iter().filter(|(name, _)| repeated.contains(*name)) {
+            report.add_unread(path, format!("{name} is also defined in {first}: rename or remove one"));
+        }
+    }
+}
+
+/// A `usersfile` that cannot be read stays, which refuses the routers that use it.
+fn inline_users(options: &mut Options, reader: Reader<'_>, report: &mut Report) {
+    for name in flat::children(options, "http.middlewares") {
+        let [file_key, users_key] =
+            ["usersfile", "users"].map(|key| format!("http.middlewares.{name}.basicauth.{key}"));
+        let Some(path) = options.get(&file_key).filter(|path| !path.is_empty()).cloned() else { continue };
+        let users = read_text(reader, &path).and_then(|text| {
+            let lines = Vec::from_iter(text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#')));
+            if lines.iter().any(|line| line.contains(',') || line.matches(':').count() != 1) {
+                return Err("a line is not NAME:HASH".to_owned());
+            }
+            let inline = options.get(&users_key).into_iter().flat_map(|list| list.split(',')).map(str::trim);
+            // The last password of a user counts.
+            let all = lines.into_iter().chain(inline).filter(|user| !user.is_empty());
+            let by_name = BTreeMap::from_iter(all.map(|user| (user.split(':').next(), user)));
+            Ok(Vec::from_iter(by_name.into_values()).join(","))
+        });
+        match users {
+            Ok(users) => {
+                options.remove(&file_key);
+                options.insert(users_key, users);
+                report.sources.push(path);
+            }
+            Err(reason) => {
+                let message = format!("{reason}; list the users of the middleware {name} in its option `users`");
+                report.add(Severity::Warning, &path, message);
+            }
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Access to files, which the caller provides, and the view of them from Traefik's container.
+
+use std::collections::BTreeSet;
+
+use crate::service::{Mount, Service};
+
+/// What a path leads to.
+pub enum Entry {
+    /// A file's content. One byte more than [`crate::FILE_BYTES_MAX`] is enough.
+    File(Vec<u8>),
+    /// The names in a directory.
+    Directory(BTreeSet<String>),
+    /// Nothing.
+    Missing,
+}
+
+/// Reads a path, or says why it cannot.
+pub type Reader<'a> = &'a dyn Fn(&str) -> Result<Entry, String>;
+
+/// Reads a path of a service's container. What is not mounted counts as missing, although the image may have it.
+pub(crate) fn read_in_container(service: &Service, host: Reader<'_>, path: &str) -> Result<Entry, String> {
+    let full = if path.starts_with('/') { path.to_owned() } else { format!("{}/{path}", service.directory) };
+    let path = segments(&full);
+    let mounts = || service.mounts.iter().map(|(target, mount)| (segments(target), mount));
+    let closest = mounts().filter(|(target, _)| path.starts_with(target)).max_by_key(|(target, _)| target.len());
+    let entry = match closest {
+        Some((target, Mount::Content(bytes))) if target == path => Entry::File(bytes.clone()),
+        Some((_, Mount::Unreadable(reason))) => return Err(reason.clone()),
+        Some((target, Mount::Host(source))) => {
+            let read = |path: &str| host(path).map_err(|reason| format!("it is mounted from {path}: {reason}"));
+            match read(source)? {
+                Entry::Missing => return Err(format!("it is mounted from {source}, which is not on this machine")),
+                entry if target == path => entry,
+                _ => read(&format!("{}/{}", source.trim_end_matches('/'), path[target.len()..].join("/")))?,
+            }
+        }
+        _ => Entry::Missing,
+    };
+    let below: BTreeSet<_> =
+        mounts().filter_map(|(target, _)| Some((*target.strip_prefix(&path[..])?.first()?).to_owned())).collect();
+    Ok(match entry {
+        Entry::Directory(names) => Entry::Directory(&names | &below),
+        Entry::Missing if !below.is_empty() => Entry::Directory(below),
+        entry => entry,
+    })
+}
+
+fn segments(path: &str) -> Vec<&str> {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => _ = segments.pop(),
+            _ => segments.push(segment),
+        }
+    }
+    segments
+}
+
+pub(crate) const MISSING: &str = "it does not exist, or is only in Traefik's image";
+
+/// The text of a path that must be a file.
+pub(crate) fn read_text(reader: Reader<'_>, path: &str) -> Result<String, String> {
+    match reader(path)? {
+        Entry::File(bytes) => crate::flat::decode(&bytes).map(str::to_owned),
+        Entry::Directory(_) => Err("it is a directory".to_owned()),
+        Entry::Missing => Err(MISSING.to_owned()),
+    }
+}

@@ -1,0 +1,139 @@
+//! The flags of `swarm update` that correspond to Traefik's static options.
+
+use std::collections::BTreeSet;
+
+use skep_routes::Severity;
+
+use crate::flat::{Options, children, is_enabled, is_within};
+use crate::load::address_port;
+use crate::report::Report;
+
+const WITHOUT_FLAGS: [(&str, Severity, &str); 11] = [
+    ("accesslog", Severity::Note, "skep's log has its own format and no filters: see `skep route logs`"),
+    ("api", Severity::Note, "Traefik's API and dashboard end with it: see `skep route ls` and `skep dashboard`"),
+    ("experimental", Severity::Warning, "skep has neither Traefik's plugins nor its experimental features"),
+    ("file.directory", Severity::Refused, VERSION1_FILES),
+    ("file.filename", Severity::Refused, VERSION1_FILES),
+    ("frontends", Severity::Refused, VERSION1_FILES),
+    ("hub", Severity::Warning, "skep does not connect to Traefik Hub, so its policies do not apply"),
+    ("log", Severity::Note, "it concerns Traefik itself"),
+    ("metrics", Severity::Warning, "the agent's metrics count requests under other names: update your queries"),
+    ("pilot", Severity::Note, "it concerns Traefik itself"),
+    ("tracing", Severity::Warning, "skep's proxy records no traces"),
+];
+const VERSION1_FILES: &str = "skep does not read the frontends in Traefik 1's files: move them to labels or routes";
+
+/// Adds the flags to the report, and a finding for each of these options that has none.
+pub(crate) fn suggest(options: &Options, report: &mut Report) {
+    suggest_networks(options, "forwardedheaders", "--proxy-trusted-from", report);
+    suggest_networks(options, "proxyprotocol", "--proxy-protocol-from", report);
+    if is_enabled(options, "ping") {
+        let is_public = options.get("ping.entrypoint").is_some_and(|it| is_public(options, &it.to_ascii_lowercase()));
+        if is_public {
+            report.add_flag("--proxy-health-path", "/ping");
+        } else {
+            let message = "skep has no separate port for it: if a load balancer uses it, set --proxy-health-path /ping, \
+                           which takes that path on the proxy's ports";
+            report.add(Severity::Note, "ping", message);
+        }
+    }
+    for (section, severity, message) in WITHOUT_FLAGS.into_iter().filter(|entry| is_enabled(options, entry.0)) {
+        report.add(severity, section, message);
+    }
+    suggest_acme(options, report);
+}
+
+fn is_public(options: &Options, entrypoint: &str) -> bool {
+    let published = options.get(&format!("entrypoints.{entrypoint}.publishedport")).and_then(|port| port.parse().ok());
+    matches!(published.or(address_port(options, entrypoint)), Some(80 | 443))
+}
+
+fn suggest_networks(options: &Options, section: &str, flag: &str, report: &mut Report) {
+    let mut lists = BTreeSet::new();
+    for name in children(options, "entrypoints").iter().filter(|name| is_public(options, name)) {
+        let [insecure, trusted] = ["insecure", "trustedips"].map(|key| format!("entrypoints.{name}.{section}.{key}"));
+        if is_enabled(options, &insecure) {
+            let message =
+                format!("skep does not trust every client: name the networks of your load balancers with {flag}");
+            report.add(Severity::Warning, &insecure, message);
+        }
+        let networks = options.iter().filter(|(key, _)| is_within(key, &trusted)).flat_map(|(_, list)| list.split(','));
+        lists.insert(BTreeSet::from_iter(networks.map(str::trim).filter(|network| !network.is_empty())));
+    }
+    if lists.len() > 1 {
+        let message = format!("the entrypoints trust different networks, but {flag} applies to both HTTP and HTTPS");
+        report.add(Severity::Warning, &format!("entrypoints.*.{section}.trustedips"), message);
+    }
+    lists.into_iter().flatten().for_each(|network| report.add_flag(flag, network));
+}
+
+pub(crate) fn uses_dns_challenge(options: &Options) -> bool {
+    let resolvers = children(options, "certificatesresolvers");
+    resolvers.iter().any(|name| is_enabled(options, &format!("certificatesresolvers.{name}.acme.dnschallenge")))
+}
+
+fn suggest_acme(options: &Options, report: &mut Report) {
+    let mut sections = Vec::new();
+    for resolver in children(options, "certificatesresolvers").iter().map(|it| format!("certificatesresolvers.{it}")) {
+        match format!("{resolver}.acme") {
+            section if is_enabled(options, &section) => sections.push(section),
+            _ => {
+                report.add(Severity::Warning, &resolver, "skep orders only by ACME: put these certificates in secrets")
+            }
+        }
+    }
+    let value = |section: &str, key: &str| options.get(&format!("{section}.{key}")).filter(|it| !it.is_empty());
+    sections.sort_by_key(|section| value(section, "caserver").is_some_and(|url| url.contains("staging")));
+    let Some(first) = sections.first() else { return };
+    report.add_flag("--acme-email", value(first, "email").map_or("ADDRESS", |it| it));
+    if let Some(url) = value(first, "caserver") {
+        report.add_flag("--acme-directory", url);
+    }
+    let has = |key: &str| sections.iter().any(|section| is_enabled(options, &format!("{section}.{key}")));
+    match (has("httpchallenge"), has("tlschallenge")) {
+        (true, false) => report.add_flag("--acme-challenge", "http-01"),
+        (false, true) => report.add_flag("--acme-challenge", "tls-alpn-01"),
+        _ => {}
+    }
+    for section in &sections {
+        if ["email", "caserver"].iter().any(|key| value(section, key) != value(first, key)) {
+            report.add(
+                Severity::Warning,
+                section,
+                format!("a swarm has one ACME account: the flags are those of {first}"),
+            );
+        }
+        for option in children(options, section) {
+            let key = format!("{section}.{option}");
+            let (severity, message) = match option.as_str() {
+                _ if !is_enabled(options, &key) => continue,
+                "email" | "caserver" | "httpchallenge" | "tlschallenge" => continue,
+                "storage" => (Severity::Note, "to keep its certificates, give this file to `skep route import-certs`"),
+                "dnschallenge" => {
+                    report.add_flag("--acme-dns", "DNS_SECRET");
+                    (
+                        Severity::Warning,
+                        match value(&key, "provider").map(String::as_str) {
+                            Some("cloudflare" | "rfc2136" | "httpreq") => {
+                                "its credentials and options are not imported: put them in a secret for --acme-dns"
+                            }
+                            _ => {
+                                "skep lacks this DNS provider: use an HTTP hook, or delegate by CNAME to Cloudflare or RFC 2136"
+                            }
+                        },
+                    )
+                }
+                "eab" if section == first => {
+                    report.add_flag("--acme-eab", "EAB_SECRET");
+                    (Severity::Warning, "its key is not imported: put it in a secret for --acme-eab")
+                }
+                "cacertificates" if section == first => {
+                    report.add_flag("--acme-ca", "CA_FILE");
+                    (Severity::Warning, "they are not imported: name their file with --acme-ca")
+                }
+                _ => (Severity::Note, "skep has no such setting"),
+            };
+            report.add(severity, &key, message);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Flattens YAML and TOML to keys in the syntax of labels.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use yaml_serde::Value;
+
+/// Options by their key, which is in lower case.
+pub type Options = BTreeMap<String, String>;
+
+/// The largest file, and the most that its keys and values may take once aliases are expanded.
+pub const FILE_BYTES_MAX: usize = 1 << 20;
+
+/// The text of a file, without a byte order mark.
+pub(crate) fn decode(bytes: &[u8]) -> Result<&str, String> {
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err("it is larger than 1 MiB: remove what is unused".to_owned());
+    }
+    let text = std::str::from_utf8(bytes).map_err(|_| "it is not in UTF-8: convert it with iconv")?;
+    Ok(text.trim_start_matches('\u{feff}'))
+}
+
+pub(crate) fn extension(path: &str) -> String {
+    path.rsplit_once('.').map(|(_, extension)| extension.to_ascii_lowercase()).unwrap_or_default()
+}
+
+/// Parses a file in the format that its name gives. An error quotes no line, which could hold a password.
+pub(crate) fn parse(path: &str, text: &str) -> Result<Options, String> {
+    let document = match extension(path).as_str() {
+        "toml" => toml::from_str::<Value>(text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            format!("invalid TOML in line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
+        })?,
+        "yml" | "yaml" | "json" => yaml_serde::from_str(text).map_err(|error| format!("invalid YAML: {error}"))?,
+        _ => return Err("its format is unknown: give it the extension .yml, .yaml or .toml".to_owned()),
+    };
+    let mut flat = Flattener::default();
+    match document {
+        Value::Null | Value::Mapping(_) => flat.add("", &document)?,
+        _ => return Err("it is not a mapping of options: name a configuration file of Traefik".to_owned()),
+    }
+    flat.options.remove("");
+    Ok(flat.options)
+}
+
+#[derive(Default)]
+struct Flattener {
+    options: Options,
+    bytes: usize,
+}
+
+impl Flattener {
+    fn add(&mut self, key: &str, value: &Value) -> Result<(), String> {
+        match value {
+            // Traefik skips a key without a value.
+            Value::Null => Ok(()),
+            Value::Mapping(_) => self.add_mapping(key, value),
+            Value::Sequence(items) => {
+                let plain = items.iter().map(|item| scalar(item).filter(|text| !text.contains(',')));
+                match plain.collect::<Option<Vec<_>>>() {
+                    Some(items) => self.insert(key, items.join(",")),
+                    None => (0..).zip(items).try_for_each(|(index, item)| self.add(&format!("{key}[{index}]"), item)),
+                }
+            }
+            _ => self.insert(key, scalar(value).ok_or_else(|| format!("{key} has a YAML tag: quote its value"))?),
+        }
+    }
+
+    fn add_mapping(&mut self, key: &str, mapping: &Value) -> Result<(), String> {
+        let (count, mut names) = (self.options.len(), BTreeSet::new());
+        for (name, value) in merged_entries(mapping)? {
+            let name = name.to_ascii_lowercase();
+            let full = if key.is_empty() { name.clone() } else { format!("{key}.{name}") };
+            // Deeper keys are free text, such as the names of headers.
+            if name.contains('.') && key.matches('.').count() < 2 {
+                return Err(format!("the key {name:?} contains a dot: rename it, or nest its parts"));
+            }
+            if !names.insert(name) {
+                return Err(format!("two keys differ from {full} only in case: rename or remove one"));
+            }
+            self.add(&full, value)?;
+        }
+        if self.options.len() == count { self.insert(key, "true".to_owned()) } else { Ok(()) }
+    }
+
+    fn insert(&mut self, key: &str, value: String) -> Result<(), String> {
+        self.bytes += key.len() + value.len();
+        if self.bytes > FILE_BYTES_MAX {
+            return Err("its options take more than 1 MiB: remove what is unused".to_owned());
+        }
+        self.options.insert(key.to_owned(), value).map_or(Ok(()), |_| Err(format!("{key} is set twice: remove one")))
+    }
+}
+
+/// A mapping's own entries, and those that it inherits by `<<`, at any depth.
+fn merged_entries(value: &Value) -> Result<BTreeMap<String, &Value>, String> {
+    let mapping = value.as_mapping().ok_or("invalid YAML: << must name mappings")?;
+    let mut entries = BTreeMap::new();
+    for (key, value) in mapping {
+        entries.insert(scalar(key).ok_or("a key is not text: quote values that start with {")?, value);
+    }
+    let parents = entries.remove("<<").map(|it| it.as_sequence().map_or(std::slice::from_ref(it), Vec::as_slice));
+    for parent in parents.unwrap_or_default() {
+        for (key, value) in merged_entries(parent)? {
+            entries.entry(key).or_insert(value);
+        }
+    }
+    Ok(entries)
+}
+
+fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::Bool(value) => Some(value.to_string()),
+        Value::Number(number) => Some(number.to_string().trim_end_matches(".0").to_owned()),
+        Value::String(text) => Some(text.clone()),
+        _ => None,
+    }
+}
+
+/// Whether `key` is `section` or below it.
+pub(crate) fn is_within(key: &str, section: &str) -> bool {
+    key.strip_prefix(section).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+}
+
+/// Whether a switch or a section is present, and not turned off.
+pub(crate) fn is_enabled(options: &Options, section: &str) -> bool {
+    match options.get(section) {
+        Some(value) => !["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str()),
+        None => options.keys().any(|key| is_within(key, section)),
+    }
+}
+
+/// The next parts of the keys below `section`.
+pub(crate) fn children(options: &Options, section: &str) -> BTreeSet<String> {
+    let names = options.keys().filter_map(|key| key.strip_prefix(section)?.strip_prefix('.')?.split('.').next());
+    names.map(str::to_owned).collect()
+}

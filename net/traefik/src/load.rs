@@ -1,0 +1,173 @@
+//! Finds Traefik's configuration where Traefik itself looks for it.
+
+use skep_routes::Severity;
+
+use crate::files::{Entry, Reader, read_in_container, read_text};
+use crate::flat::{self, Options, is_within};
+use crate::report::Report;
+use crate::service::Service;
+use crate::{arguments, dynamic, version1};
+
+const STATIC_REMEDY: &str = "name a file with Traefik's static configuration with --traefik-static";
+
+/// Traefik's own configuration.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Configuration {
+    /// As `entrypoints.web.address`.
+    pub static_options: Options,
+    /// As `http.middlewares.auth.basicauth.users`.
+    pub dynamic_options: Options,
+}
+
+/// Where to look for the configuration.
+pub struct Sources<'a> {
+    /// The name of the service that runs Traefik; `None` to find it.
+    pub service: Option<&'a str>,
+    /// Replaces that service's static configuration.
+    pub static_file: Option<&'a str>,
+    /// Files and directories that replace those of its file provider.
+    pub dynamic_paths: &'a [String],
+    /// Reads the paths above.
+    pub named: Reader<'a>,
+    /// Reads the paths that mounts and options lead to.
+    pub host: Reader<'a>,
+}
+
+/// Reads the configuration. A part for which there is no source stays as in `stored`.
+pub(crate) fn load(
+    services: &[Service],
+    sources: &Sources<'_>,
+    stored: &Configuration,
+    report: &mut Report,
+) -> Configuration {
+    let traefik = find_traefik(services, sources, report);
+    let referenced = |path: &str| match traefik {
+        Some(service) => read_in_container(service, sources.host, path),
+        None => (sources.host)(path),
+    };
+    let found = match (sources.static_file, traefik) {
+        (Some(path), _) => Some(read_static_file(sources.named, path, report)),
+        (None, Some(service)) => Some(read_service(service, &referenced, report)),
+        (None, None) => None,
+    };
+    let found = found.map(|options| complete(options, traefik));
+    let provided = found.as_ref().and_then(|options| {
+        let keys = ["providers.file.directory", "providers.file.filename"];
+        keys.iter().find_map(|key| options.get(*key).filter(|path| !path.is_empty()))
+    });
+    let dynamic_options = match (sources.dynamic_paths, provided) {
+        ([], Some(path)) => dynamic::read(std::slice::from_ref(path), &referenced, &referenced, report),
+        ([], None) => use_stored(&stored.dynamic_options, "dynamic", report),
+        (paths, _) => dynamic::read(paths, sources.named, &referenced, report),
+    };
+    let static_options = found.unwrap_or_else(|| use_stored(&stored.static_options, "static", report));
+    if static_options.is_empty() && !report.is_incomplete {
+        let message = format!(
+            "none was found, so the redirects and middlewares of entrypoints are unknown: include Traefik's service, or \
+             {STATIC_REMEDY}"
+        );
+        report.add(Severity::Warning, "static configuration", message);
+    }
+    Configuration { static_options, dynamic_options }
+}
+
+fn use_stored(options: &Options, part: &str, report: &mut Report) -> Options {
+    if !options.is_empty() {
+        report.sources.push(format!("the imported {part} configuration"));
+    }
+    options.clone()
+}
+
+fn find_traefik<'a>(services: &'a [Service], sources: &Sources<'_>, report: &mut Report) -> Option<&'a Service> {
+    let is_chosen = |service: &&Service| sources.service.map_or(service.is_traefik(), |name| service.name == name);
+    match (&Vec::from_iter(services.iter().filter(is_chosen))[..], sources.service) {
+        ([only], _) => return Some(only),
+        ([], None) => {}
+        ([], Some(name)) => report.add_unread(name, "there is no such service: give its full name, as STACK_SERVICE"),
+        (several, _) => {
+            let names = Vec::from_iter(several.iter().map(|service| service.name.as_str())).join(", ");
+            report.add_unread(&names, "several services run Traefik: choose one with --traefik-service");
+        }
+    }
+    None
+}
+
+fn read_static_file(reader: Reader<'_>, path: &str, report: &mut Report) -> Options {
+    let parsed = read_text(reader, path).and_then(|text| flat::parse(path, &text)).and_then(|mut options| {
+        options.retain(|key, _| !dynamic::is_dynamic_key(key) && !key.starts_with("x-"));
+        if options.is_empty() { Err("it has no static option".to_owned()) } else { Ok(options) }
+    });
+    match &parsed {
+        Ok(_) => report.sources.push(path.to_owned()),
+        Err(reason) => report.add_unread(path, format!("{reason}; {STATIC_REMEDY}")),
+    }
+    parsed.unwrap_or_default()
+}
+
+/// Traefik 2 and 3 use only the first of a file, flags and variables. Traefik 1 applies the flags to the file.
+fn read_service(service: &Service, container: Reader<'_>, report: &mut Report) -> Options {
+    let mut flags = match arguments::parse_flags(&service.command) {
+        Ok(flags) => flags,
+        Err(reason) => {
+            report.add_unread(&service.name, format!("{reason}: {STATIC_REMEDY}"));
+            return Options::new();
+        }
+    };
+    let variables = arguments::parse_variables(&service.environment);
+    let path = flags.remove("configfile").or_else(|| find_default_file(service, container));
+    let file = path.filter(|path| path != "/dev/null").map(|path| read_static_file(container, &path, report));
+    let mut options = file.unwrap_or_default();
+    let merges = service.traefik_version() == Some("1") || [&options, &flags].into_iter().any(version1::is_version1);
+    for (kind, more) in [("arguments", flags), ("variables", variables)].into_iter().filter(|it| !it.1.is_empty()) {
+        if options.is_empty() || merges && kind == "arguments" {
+            options.extend(more);
+            report.sources.push(format!("the {kind} of service {}", service.name));
+        } else {
+            let message =
+                format!("its {kind} do not apply: Traefik uses only the first of a file, arguments and variables");
+            report.add(Severity::Note, &service.name, message);
+        }
+    }
+    if options.is_empty() && !report.is_incomplete {
+        report
+            .add_unread(&service.name, format!("its configuration is not in its arguments or mounts: {STATIC_REMEDY}"));
+    }
+    options
+}
+
+/// The first of Traefik's default files that exists, or that may exist in a mount that cannot be read.
+fn find_default_file(service: &Service, container: Reader<'_>) -> Option<String> {
+    let variable = |start: &str| service.environment.iter().rev().find_map(|it| it.strip_prefix(start));
+    let home = format!("{}/.config", variable("HOME=").unwrap_or("/root"));
+    let directories = ["/etc/traefik", variable("XDG_CONFIG_HOME=").unwrap_or_default(), &home, "."];
+    let paths = directories.map(|it| ["toml", "yaml", "yml"].map(|extension| format!("{it}/traefik.{extension}")));
+    paths.into_iter().flatten().find(|path| !matches!(container(path), Ok(Entry::Missing)))
+}
+
+/// Adds what only the service shows: Traefik's version, and the ports at which its entrypoints are published.
+fn complete(mut options: Options, traefik: Option<&Service>) -> Options {
+    if options.is_empty() {
+        return options;
+    }
+    let version = traefik.and_then(Service::traefik_version).or(version1::is_version1(&options).then_some("1"));
+    if version == Some("1") {
+        options = version1::rename_acme(options);
+    }
+    options.retain(|key, _| !is_within(key, "skep"));
+    options.extend(version.map(|version| ("skep.version".to_owned(), version.to_owned())));
+    // Without any published port, Traefik is on the host's network or behind a tunnel.
+    let Some(service) = traefik.filter(|service| !service.ports.is_empty()) else { return options };
+    for name in flat::children(&options, "entrypoints") {
+        let Some(port) = address_port(&options, &name) else { continue };
+        let published = service.ports.iter().filter(|(target, _)| *target == port).map(|(_, published)| *published);
+        let published = published.max_by_key(|port| [80, 443].contains(port)).unwrap_or(0);
+        options.insert(format!("entrypoints.{name}.publishedport"), published.to_string());
+    }
+    options
+}
+
+/// The TCP port at which an entrypoint listens.
+pub(crate) fn address_port(options: &Options, entrypoint: &str) -> Option<u16> {
+    let address = options.get(&format!("entrypoints.{entrypoint}.address"))?;
+    address.trim_end_matches("/tcp").rsplit_once(':')?.1.parse().ok()
+}

@@ -1,0 +1,159 @@
+//! Lists what would differ if skep's proxy took Traefik's place.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::Serialize;
+use skep_routes::{Context, Resolved, Severity, TraefikConfig};
+
+use crate::flags;
+use crate::load::{Configuration, Sources, load};
+use crate::service::{Service, resolve};
+
+/// The result of [`check`].
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct Report {
+    /// The files, arguments and variables that were read.
+    pub sources: Vec<String>,
+    /// A part of the configuration could not be read, so a protection may be missing.
+    #[serde(rename = "Incomplete")]
+    pub is_incomplete: bool,
+    /// All routes.
+    pub routes: Vec<CheckedRoute>,
+    /// The most severe last.
+    pub differences: BTreeSet<Finding>,
+    /// The services whose tasks are replaced when the proxy starts to serve them.
+    pub restarts: Vec<String>,
+    /// For `swarm update`, each as `--flag=VALUE`. A value in capitals is for the user to replace.
+    pub flags: Vec<String>,
+}
+
+/// A route, and whether skep would serve it.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct CheckedRoute {
+    /// `HOST[/PATH]`, or the router's name.
+    pub name: String,
+    /// The service that declares it.
+    pub service: String,
+    /// False if it is refused.
+    pub served: bool,
+}
+
+/// One difference.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct Finding {
+    /// How much it matters.
+    pub severity: Severity,
+    /// The service whose labels cause it; empty for Traefik's own configuration.
+    pub service: String,
+    /// A router, an option or a file.
+    pub subject: String,
+    /// The cause and the remedy.
+    pub message: String,
+}
+
+impl Report {
+    /// Whether a router would not be served, or could lose a protection.
+    pub fn has_errors(&self) -> bool {
+        self.differences.iter().any(|finding| finding.severity == Severity::Refused)
+    }
+
+    /// Adds a difference that belongs to no service.
+    pub fn add(&mut self, severity: Severity, subject: &str, message: impl Into<String>) {
+        self.add_for("", severity, subject, message);
+    }
+
+    fn add_for(&mut self, service: &str, severity: Severity, subject: &str, message: impl Into<String>) {
+        let (service, subject) = (service.to_owned(), subject.to_owned());
+        self.differences.insert(Finding { severity, service, subject, message: message.into() });
+    }
+
+    pub(crate) fn add_unread(&mut self, source: &str, message: impl Into<String>) {
+        self.is_incomplete = true;
+        self.add(Severity::Refused, source, message);
+    }
+
+    pub(crate) fn add_flag(&mut self, flag: &str, value: &str) {
+        let flag = format!("{flag}={value}");
+        if !self.flags.contains(&flag) {
+            self.flags.push(flag);
+        }
+    }
+
+    fn add_routes(&mut self, resolved: &Resolved, unroutable: &BTreeSet<&String>) {
+        for service in &resolved.services {
+            self.routes.extend(service.routes.iter().map(|route| CheckedRoute {
+                name: route.matcher.to_string(),
+                service: service.service_name.clone(),
+                served: route.error.is_none() && route.target.iter().all(|it| !unroutable.contains(&it.service_id)),
+            }));
+        }
+        for problem in &resolved.problems {
+            self.routes.push(CheckedRoute {
+                name: problem.name.clone(),
+                service: problem.service_id.clone(),
+                served: false,
+            });
+        }
+        for difference in &resolved.differences {
+            self.add_for(&difference.service_id, difference.severity, &difference.subject, &difference.message);
+        }
+    }
+
+    fn add_service(&mut self, service: &Service, resolved: &Resolved) {
+        let is_target = resolved.served_targets.contains(&service.name);
+        if is_target && service.is_unroutable {
+            let message =
+                "the proxy reaches neither jobs nor the networks host and none: use a service on another network";
+            self.add_for(&service.name, Severity::Refused, "tasks", message);
+        } else if is_target && !service.is_on_ingress {
+            self.restarts.push(service.name.clone());
+        }
+        let defines =
+            |key: &String| [".routers.", ".middlewares."].iter().any(|part| key.to_ascii_lowercase().contains(part));
+        if service.is_traefik() && service.labels.keys().any(defines) {
+            let message = "their routers and middlewares end with Traefik's service: before you remove it, move those that \
+                           you need to another service or to a dynamic file";
+            self.add_for(&service.name, Severity::Warning, "labels", message);
+        }
+        let is_misplaced = |key: &String| {
+            let lower = key.to_ascii_lowercase();
+            let is_routing =
+                lower.starts_with("traefik.") && (lower.contains(".routers.") || lower.contains(".frontend."));
+            is_routing && !service.labels.contains_key(key)
+        };
+        if service.container_labels.keys().any(is_misplaced) {
+            let message = "the proxy does not read routers from them: move them to deploy.labels";
+            self.add_for(&service.name, Severity::Refused, "container labels", message);
+        }
+    }
+}
+
+/// Reads Traefik's configuration, and resolves the services' routers with it, as if the report's flags were set.
+/// `stored` and `context` are the swarm's, or the defaults. Also returns the configuration to import.
+pub fn check(
+    services: &[Service],
+    sources: &Sources<'_>,
+    stored: &Configuration,
+    mut context: Context,
+) -> (Report, Configuration) {
+    let mut report = Report::default();
+    let mut configuration = load(services, sources, stored, &mut report);
+    configuration.remove_unused_values();
+    let Configuration { static_options, dynamic_options } = &configuration;
+    flags::suggest(static_options, &mut report);
+    if context.dns_domains.is_empty() && flags::uses_dns_challenge(static_options) {
+        context.dns_domains.push(String::new());
+    }
+    context.traefik = Some(Arc::new(TraefikConfig::parse(static_options, dynamic_options)));
+    let resolved = resolve(services, &context);
+    report.add_routes(&resolved, &services.iter().filter(|it| it.is_unroutable).map(|it| &it.name).collect());
+    services.iter().for_each(|service| report.add_service(service, &resolved));
+    (report, configuration)
+}
