@@ -16,7 +16,7 @@ use crate::wait::try_until;
 
 const DNS_SERVER: &str =
     "pebble-challtestsrv -defaultIPv6= -http01= -https01= -tlsalpn01= -dns01 127.0.0.1:8053 -management 127.0.0.1:8055";
-const ACME_SERVER: &str = "pebble -strict -config config.json -dnsserver 127.0.0.1:8053";
+const ACME_SERVER: &str = "pebble -strict -config config.json -dnsserver";
 
 /// Both servers. Dropping it kills them, and prints their log if the test has failed.
 pub struct Pebble {
@@ -37,12 +37,21 @@ impl Pebble {
     /// # Errors
     /// When pebble is missing or does not answer.
     pub fn start(lab: &Lab, lifetime: Duration) -> Result<Self> {
+        Self::with_name_server(lab, lifetime, "127.0.0.1:8053")
+    }
+
+    /// Starts a server that looks all names up at `name_server`, which is `IP:PORT`.
+    ///
+    /// # Errors
+    /// When pebble is missing or does not answer.
+    pub fn with_name_server(lab: &Lab, lifetime: Duration, name_server: &str) -> Result<Self> {
         let (directory, address) = (lab.directory().join("pebble"), lab.gateway());
         let ca = TestCa::create(&directory)?;
         let certificate = ca.issue("api", &format!("IP:{address}"))?;
         let config = json!({"pebble": {
             "listenAddress": format!("{address}:14000"),
             "managementListenAddress": format!("{address}:15000"),
+            "externalAccountMACKeys": {"customer": "B".repeat(44)},
             "httpPort": 80,
             "tlsPort": 443,
             "certificate": certificate,
@@ -63,7 +72,7 @@ impl Pebble {
             processes: Vec::new(),
         };
         let log = File::create(&pebble.log)?;
-        for line in [DNS_SERVER, ACME_SERVER] {
+        for line in [DNS_SERVER, &format!("{ACME_SERVER} {name_server}")] {
             let mut command = lab.switch.command();
             command.args(line.split(' ')).current_dir(&directory);
             // By default pebble sleeps, skips challenges and rejects nonces at random.

@@ -1,0 +1,57 @@
+//! Takes over the certificates in Traefik's `acme.json`: `route import-certs`.
+
+use skep_cluster::api::{CertificateImport, ImportCertificateRequest};
+use skep_traefik::acme_json;
+
+use crate::client::Swarm;
+use crate::error::{Error, Result};
+
+/// The size limit of the file of [`Swarm::import_certificates`].
+pub const ACME_JSON_BYTES_MAX: usize = acme_json::FILE_BYTES_MAX;
+
+/// What has happened to the certificate of one host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CertificateOutcome {
+    /// It is stored.
+    Imported,
+    /// The swarm already has it, or a better one.
+    Unchanged,
+    /// Clients would not accept it, for this reason.
+    Skipped(String),
+    /// The swarm cannot serve it, for this reason.
+    Refused(String),
+}
+
+impl Swarm {
+    /// Stores the certificates of an `acme.json`, and reports the outcome for each of their hosts. It may be repeated.
+    ///
+    /// # Errors
+    /// The file is invalid, the swarm uses a staging directory, or the leader cannot be reached.
+    pub async fn import_certificates(
+        &self,
+        file: &[u8],
+        mut report: impl FnMut(&str, CertificateOutcome),
+    ) -> Result<()> {
+        for certificate in acme_json::parse(file).map_err(Error::bad_argument)? {
+            for host in &certificate.hosts {
+                let Some(pem) = certificate.pem.clone() else {
+                    report(
+                        host,
+                        CertificateOutcome::Refused("its certificate or key is missing or damaged".to_owned()),
+                    );
+                    continue;
+                };
+                let response =
+                    self.client().import_certificate(ImportCertificateRequest { host: host.clone(), pem }).await?;
+                let outcome = match response.outcome() {
+                    CertificateImport::Imported => CertificateOutcome::Imported,
+                    CertificateImport::Unchanged => CertificateOutcome::Unchanged,
+                    CertificateImport::Skipped => CertificateOutcome::Skipped(response.reason),
+                    CertificateImport::Refused => CertificateOutcome::Refused(response.reason),
+                };
+                report(host, outcome);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! Takes over a certificate that another ACME client has obtained. It counts as one from the swarm's directory, and is renewed there.
+
+use skep_routes::{Resolved, Tls};
+use x509_parser::pem::parse_x509_pem;
+
+use super::bundle::{Bundle, parse_bundle};
+use super::driver::record_of;
+use super::spares;
+use crate::api::{
+    CertificateImport, ImportCertificateRequest, ImportCertificateResponse, RouteCertificate, StoreAction,
+};
+use crate::error::Error;
+use crate::executor::is_staging_directory;
+use crate::store::View;
+
+const PEM_BYTES_MAX: usize = 64 << 10;
+/// They occur in the names of the present and former issuers of Let's Encrypt's staging directory.
+const STAGING_ISSUERS: [&str; 2] = ["(STAGING)", "Fake LE "];
+
+/// The response, and the actions that make it true. `directory` is the swarm's. It fails only if no certificate can be imported.
+pub(super) fn decide(
+    view: &View,
+    resolved: &Resolved,
+    directory: &str,
+    request: &ImportCertificateRequest,
+    now_ns: i64,
+) -> Result<(ImportCertificateResponse, Vec<StoreAction>), Error> {
+    if is_staging_directory(directory) {
+        return Err(Error::conflict(
+            "the swarm uses a staging directory: first select the one that is to renew the certificates, \
+             with \"skep swarm update --acme-directory URL\"",
+        ));
+    }
+    let respond = |outcome: CertificateImport, reason: &str, actions| {
+        Ok((ImportCertificateResponse { outcome: outcome.into(), reason: reason.to_owned() }, actions))
+    };
+    let skip = |reason| respond(CertificateImport::Skipped, reason, Vec::new());
+    let bundle = match parse(request, now_ns) {
+        Ok(bundle) if bundle.expires_at_ns <= now_ns => return skip("the certificate has expired"),
+        Ok(bundle) if is_staging(&bundle) => return skip("the certificate is from a staging directory"),
+        Ok(bundle) => bundle,
+        Err(reason) => return respond(CertificateImport::Refused, &reason, Vec::new()),
+    };
+    let stored = record_of(view, &bundle.certificate.host);
+    if resolved.certificates.get(&stored.id) == Some(&Tls::Internal) {
+        let reason = "its route uses the internal CA: give it tls=acme or a certresolver, and import again";
+        return respond(CertificateImport::Refused, reason, Vec::new());
+    }
+    // One that was issued later may have replaced a leaked key, so it stays even if it expires earlier.
+    let is_as_good = |other: &RouteCertificate| {
+        other.issuer == directory
+            && other.expires_at_ns > now_ns
+            && (other.expires_at_ns >= bundle.expires_at_ns || other.valid_from_ns > bundle.valid_from_ns)
+    };
+    if is_as_good(&stored) || spares::of(view, &stored.id).iter().any(is_as_good) {
+        return respond(CertificateImport::Unchanged, "", Vec::new());
+    }
+    let mut record = stored.clone();
+    bundle.install(&mut record, directory, now_ns);
+    respond(CertificateImport::Imported, "", spares::replace(view, &stored, record, now_ns))
+}
+
+fn parse(request: &ImportCertificateRequest, now_ns: i64) -> Result<Bundle, String> {
+    if request.pem.len() > PEM_BYTES_MAX {
+        return Err(format!("the chain and the key are larger than {} KiB", PEM_BYTES_MAX >> 10));
+    }
+    let host = skep_routes::route_name(&request.host).map_err(|error| error.to_string())?;
+    if host == "*" || host.contains('/') {
+        return Err("this is not a host name".to_owned());
+    }
+    let bundle = parse_bundle(&request.pem, &host)?;
+    if bundle.valid_from_ns > now_ns {
+        return Err("the certificate is not valid yet: check the leader's clock".to_owned());
+    }
+    Ok(bundle)
+}
+
+/// Traefik retains its certificates when its directory changes, so only the issuer shows where one is from.
+fn is_staging(bundle: &Bundle) -> bool {
+    let pem = parse_x509_pem(bundle.certificate.chain_pem.as_bytes()).ok();
+    let issuer = pem.and_then(|(_, pem)| pem.parse_x509().ok().map(|leaf| leaf.issuer().to_string()));
+    issuer.is_some_and(|issuer| STAGING_ISSUERS.iter().any(|name| issuer.contains(name)))
+}

@@ -1,0 +1,86 @@
+//! Imports of certificates from another ACME client.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rcgen::{CertificateParams, DnType, KeyPair};
+use time::{Duration, OffsetDateTime};
+use tonic::{Request, Status};
+
+use super::{DAY, Fixture, HOST};
+use crate::api::CertificateImport::{Imported, Refused, Skipped, Unchanged};
+use crate::api::route_keys_server::RouteKeys;
+use crate::api::{ImportCertificateRequest, ImportCertificateResponse};
+use crate::certificates::KeyRotation;
+use crate::env::{AgentEnv, SeededRng};
+
+const WILDCARD: &str = "*.example.com";
+
+/// A wildcard certificate with its key. `days` are counted from now.
+fn certificate(swarm: &Fixture, issuer: &str, days: Range<i64>) -> String {
+    let now = OffsetDateTime::UNIX_EPOCH + Duration::nanoseconds(swarm.clock.now_ns());
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new([WILDCARD.to_owned()]).unwrap());
+    params.distinguished_name.push(DnType::CommonName, issuer);
+    (params.not_before, params.not_after) = (now + Duration::days(days.start), now + Duration::days(days.end));
+    params.self_signed(&key).unwrap().pem() + &key.serialize_pem()
+}
+
+async fn import(swarm: &Arc<Fixture>, host: &str, pem: &str) -> Result<ImportCertificateResponse, Status> {
+    let env = AgentEnv::simulated(swarm.clock.clone(), Arc::new(SeededRng::new(1)));
+    let service = KeyRotation::new(swarm.clone(), None, swarm.clone(), env);
+    let request = ImportCertificateRequest { host: host.into(), pem: pem.into() };
+    Ok(service.import_certificate(Request::new(request)).await?.into_inner())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_imported_certificate_awaits_its_route_and_is_renewed_when_due() {
+    for name in [HOST, WILDCARD] {
+        let swarm = Fixture::new(&[], "acme").await;
+        let pem = certificate(&swarm, "CA", -10..80);
+        assert_eq!(import(&swarm, name, &pem).await.unwrap().outcome(), Imported);
+        swarm.lead_after(9 * DAY).await;
+        swarm.set_routes(&[HOST], "acme").await;
+        swarm.lead_after(40 * DAY).await;
+        let record = swarm.record(HOST);
+        assert_eq!((record.chain_pem + &record.key_pem, swarm.server().issued), (pem.clone(), 0));
+        swarm.lead_after(2 * DAY).await;
+        swarm.assert_issued(1);
+        assert_eq!(import(&swarm, name, &pem).await.unwrap().outcome(), Unchanged);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_never_replaces_a_better_certificate() {
+    let swarm = Fixture::new(&[HOST], "acme").await;
+    for (issuer, days, expected) in [
+        ("CA", -91..-1, Skipped),
+        ("CA", -20..70, Imported),
+        ("CA", -30..300, Unchanged),
+        ("CA", -1..5, Unchanged),
+        ("(STAGING) CA", -1..89, Skipped),
+        ("CA", 1..91, Refused),
+        ("CA", -1..89, Imported),
+    ] {
+        let before = swarm.record(HOST);
+        let response = import(&swarm, HOST, &certificate(&swarm, issuer, days.clone())).await.unwrap();
+        assert_eq!((response.outcome(), swarm.record(HOST) != before), (expected, expected == Imported), "{days:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_that_cannot_be_served_is_refused() {
+    let swarm = Fixture::new(&[HOST], "internal").await;
+    let pem = certificate(&swarm, "CA", -1..89);
+    for (host, pem, expected) in [
+        (HOST, &*pem, "internal CA"),
+        ("example.org", &pem, "does not cover"),
+        ("*", &pem, "not a host name"),
+        (WILDCARD, "text", "not PEM"),
+        (WILDCARD, &pem.repeat(200), "64 KiB"),
+    ] {
+        let response = import(&swarm, host, pem).await.unwrap();
+        assert!(response.outcome() == Refused && response.reason.contains(expected), "{response:?}");
+    }
+    swarm.configure(|spec| spec.acme_directory = "https://acme-staging.invalid/directory".into()).await;
+    assert!(import(&swarm, WILDCARD, &pem).await.unwrap_err().message().contains("staging directory"));
+}
