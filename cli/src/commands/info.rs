@@ -195,7 +195,10 @@ fn format_swarm(swarm: &Value) -> String {
             get("IsLeader"),
             get("PlacementStrategy")
         ));
-        text.extend(swarm.pointer("/Cluster/Spec/Proxy").map(format_proxy));
+        let parts = ["/Cluster/Spec/Proxy", "/Cluster/Spec/ProxyOptions"].map(|path| swarm.pointer(path)?.as_object());
+        if parts.iter().any(Option::is_some) {
+            text.push_str(&format_proxy(&Value::Object(parts.into_iter().flatten().flat_map(Clone::clone).collect())));
+        }
         let authorities = swarm.pointer("/Cluster/Spec/CAConfig/ExternalCAs").and_then(Value::as_array);
         if let Some(authorities) = authorities {
             text.push_str("  CA Configuration:\n   External CAs:\n");
@@ -219,17 +222,23 @@ fn format_swarm(swarm: &Value) -> String {
 fn format_proxy(proxy: &Value) -> String {
     let mut text = String::new();
     for (title, field, default) in [
-        ("Proxy", "Enabled", None),
+        ("Proxy", "Enabled", Some("off")),
         (" HTTP Port", "HTTPPort", Some("80")),
         (" HTTPS Port", "HTTPSPort", Some("443")),
         (" Constraints", "Constraints", None),
         (" PROXY Protocol From", "ProxyProtocolFrom", None),
+        (" Trusted From", "TrustedFrom", None),
+        (" Client IP Header", "ClientIPHeader", None),
+        (" Health Path", "HealthPath", None),
+        (" Fallback Certificate", "FallbackCert", None),
         (" Traefik Labels", "TraefikLabels", None),
         (" Access Log", "AccessLog", None),
         (" ACME Email", "ACMEEmail", None),
         (" ACME Directory", "ACMEDirectory", None),
         (" ACME CA", "ACMECACert", None),
         (" ACME Challenge", "ACMEChallenge", None),
+        (" ACME DNS", "ACMEDNS", None),
+        (" ACME EAB", "ACMEEAB", None),
     ] {
         let value = proxy.get(field).map(|value| match value {
             _ if field == "ACMECACert" => "custom".to_owned(),
@@ -238,7 +247,9 @@ fn format_proxy(proxy: &Value) -> String {
             Value::String(value) => value.clone(),
             other => other.to_string(),
         });
-        text.extend(value.as_deref().or(default).map(|value| format!("  {title}: {value}\n")));
+        text.extend(
+            value.as_deref().filter(|value| !value.is_empty()).or(default).map(|value| format!("  {title}: {value}\n")),
+        );
     }
     text
 }

@@ -1,12 +1,15 @@
 //! Methods of the HTTP proxy's settings.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_routes::PortUse;
 use skep_routes::config::Settings;
+use skep_routes::{FrontSettings, PortUse};
 
-use crate::{ProxySpec, RoutePort};
+use crate::{DnsSolver, ProxyOptions, ProxyOptionsChange, ProxySpec, RoutePort};
+
+const DNS_SOLVERS_MAX: usize = 100;
 
 impl ProxySpec {
     /// The HTTP port and the HTTPS port.
@@ -32,7 +35,88 @@ impl ProxySpec {
             https_port: https_port?,
             proxy_protocol_from: self.proxy_protocol_from.iter().map(network).collect::<Result<_, _>>()?,
             access_log: !self.no_access_log,
+            is_acme_on: Some(!self.acme_email.is_empty()),
+            ..Settings::default()
         })
+    }
+}
+
+impl ProxyOptions {
+    /// The part that the proxies receive in their settings.
+    ///
+    /// # Errors
+    /// The invalid option, and the remedy.
+    pub fn front_settings(&self) -> Result<FrontSettings, String> {
+        FrontSettings::parse(&self.trusted_from, &self.client_ip_header, &self.health_path)
+    }
+
+    /// Whether one is set that the proxies apply, rather than the leader.
+    pub fn affect_proxies(&self) -> bool {
+        !(self.trusted_from.is_empty() && self.health_path.is_empty() && self.fallback_cert_secret.is_empty())
+    }
+
+    /// The solver with the longest domain that covers a host name or `*.DOMAIN`.
+    pub fn dns_solver_for(&self, host: &str) -> Option<&DnsSolver> {
+        let covers = |domain: &str| {
+            domain.is_empty() || host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+        };
+        self.dns_solvers.iter().filter(|solver| covers(&solver.domain)).max_by_key(|solver| solver.domain.len())
+    }
+}
+
+impl ProxyOptionsChange {
+    /// The options after this change. Their secrets are not looked up.
+    ///
+    /// # Errors
+    /// The invalid option, and the remedy.
+    pub fn apply_to(&self, current: &ProxyOptions) -> Result<ProxyOptions, String> {
+        let (change, current) = (self.clone(), current.clone());
+        let options = ProxyOptions {
+            trusted_from: change.trusted_from.map_or(current.trusted_from, |list| list.values),
+            client_ip_header: change.client_ip_header.unwrap_or(current.client_ip_header),
+            health_path: change.health_path.unwrap_or(current.health_path),
+            fallback_cert_secret: change.fallback_cert_secret.unwrap_or(current.fallback_cert_secret),
+            dns_solvers: change.dns_solvers.map_or(Ok(current.dns_solvers), |list| parse_solvers(&list.values))?,
+            eab_secret: change.eab_secret.unwrap_or(current.eab_secret),
+        };
+        options.front_settings()?;
+        Ok(options)
+    }
+}
+
+/// No error quotes a value, which may be a token that was passed by mistake.
+fn parse_solvers(values: &[String]) -> Result<Vec<DnsSolver>, String> {
+    if values.len() > DNS_SOLVERS_MAX {
+        return Err(format!("--acme-dns takes at most {DNS_SOLVERS_MAX} values: name common parent domains"));
+    }
+    let mut solvers: Vec<DnsSolver> = Vec::new();
+    for text in values {
+        let solver =
+            parse_solver(text).ok_or("invalid --acme-dns: give SECRET or DOMAIN=SECRET, such as example.com=dns")?;
+        if solvers.iter().any(|other| other.domain == solver.domain) {
+            return Err("--acme-dns has two secrets for the same names: give each DOMAIN=SECRET once".to_owned());
+        }
+        solvers.push(solver);
+    }
+    Ok(solvers)
+}
+
+fn parse_solver(text: &str) -> Option<DnsSolver> {
+    let (domain, secret) = match text.split_once('=') {
+        Some((domain, secret)) => {
+            let domain = domain.strip_prefix("*.").unwrap_or(domain);
+            let is_name = |name: &String| !domain.contains(['/', ':', ',', '*']) && name.parse::<IpAddr>().is_err();
+            (skep_routes::route_name(domain).ok().filter(is_name)?, secret)
+        }
+        None => (String::new(), text),
+    };
+    (!secret.is_empty()).then(|| DnsSolver { domain, secret: secret.to_owned() })
+}
+
+/// As a value of `--acme-dns`.
+impl fmt::Display for DnsSolver {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}{}{}", self.domain, if self.domain.is_empty() { "" } else { "=" }, self.secret)
     }
 }
 

@@ -80,6 +80,7 @@ impl ControlService {
             let blob = refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?;
             check_not_used_by_services(view, &blob)?;
             self.check_not_used_by_routes(view, &blob)?;
+            super::proxy_options::check_not_used_by_options(view, &blob)?;
             super::backups::check_not_used_by_targets(view, &blob)?;
             crate::alerts::url::check_not_used_by_targets(view, &blob)?;
             Ok((vec![remove(ObjectKind::Blob, blob.id.clone())], ()))
@@ -105,7 +106,7 @@ fn to_redacted_proto(blob: &Blob, with_data: bool) -> api::Blob {
     blob.into()
 }
 
-fn check_not_used_by_services(view: &View, blob: &Blob) -> Result<(), Error> {
+pub(super) fn check_not_used_by_services(view: &View, blob: &Blob) -> Result<(), Error> {
     let uses = |service: &Service| {
         service.uses_secret_or_config(&blob.id) || view.secrets_used_by_tasks(service).any(|it| it.blob_id == *blob.id)
     };

@@ -6,8 +6,8 @@ use tonic::Request;
 use super::route_checks::check_proxy_can_start;
 use super::{ControlService, out_of_sequence_error, spec};
 use crate::api::{
-    GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, UpdateClusterRequest,
-    UpdateClusterResponse,
+    GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, ProxyOptionsChange,
+    UpdateClusterRequest, UpdateClusterResponse,
 };
 use crate::ca::{self, CaError, ExternalSignatures, JoinToken, NODE_VALIDITY_MIN, UnlockKey, generate_token_secret};
 use crate::error::{Error, format_error_chain};
@@ -31,7 +31,14 @@ impl ControlService {
         &self,
         request: Request<UpdateClusterRequest>,
     ) -> Result<UpdateClusterResponse, Error> {
-        let mut request = request.into_inner();
+        self.update_cluster_and_options(request.into_inner(), None).await
+    }
+
+    pub(super) async fn update_cluster_and_options(
+        &self,
+        mut request: UpdateClusterRequest,
+        options: Option<&ProxyOptionsChange>,
+    ) -> Result<UpdateClusterResponse, Error> {
         if let Some(spec) = &mut request.spec {
             // Default settings need no schema level.
             spec.proxy.take_if(|proxy| *proxy == ProxySpec::default());
@@ -90,7 +97,9 @@ impl ControlService {
             if let Some(secret) = &secrets.1 {
                 tokens.manager = token(secret);
             }
-            Ok((vec![update(cluster)], ()))
+            let record =
+                options.map_or(Ok(None), |it| self.decide_proxy_options(view, cluster.spec.proxy.as_ref(), it))?;
+            Ok((Vec::from_iter(record.into_iter().chain([update(cluster)])), ()))
         };
         match proxy {
             // The allocator must not give away the proxy's ports meanwhile.

@@ -70,6 +70,7 @@ impl ControlService {
         (blob.version, blob.on_change) = (number, on_change.clone());
         check_env_references(view, &blob, &request.except_service_ids)?;
         self.check_secret_fits_routes(view, &blob, &request.except_service_ids)?;
+        self.check_secret_fits_options(view, &blob)?;
         crate::alerts::url::check_fits_targets(view, &blob)?;
         Ok(activate_version(view, blob, true, &request.except_service_ids, now_ns))
     }
@@ -98,6 +99,7 @@ impl ControlService {
         (blob.version, blob.on_change) = (number, String::new());
         check_env_references(view, &blob, except)?;
         self.check_secret_fits_routes(view, &blob, except)?;
+        self.check_secret_fits_options(view, &blob)?;
         crate::alerts::url::check_fits_targets(view, &blob)?;
         Ok(activate_version(view, blob, true, except, now_ns))
     }

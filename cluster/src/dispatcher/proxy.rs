@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use skep_routes::config::{Entry, ServiceRoutes};
+use skep_routes::config::{Entry, FALLBACK_HOST, ServiceRoutes, Settings};
 use skep_routes::{Middleware, Redacted, Resolved, Tls};
 
 use super::Dispatcher;
-use crate::api::RouteCertificate;
+use crate::api::{ProxyOptions, RouteCertificate};
 use crate::certificates::{self, Proxies};
 use crate::model::{Assignment, Assignments, Blob, ProxySpec};
 use crate::routes::RouteResolver;
+use crate::routes::options::fallback_certificate;
+use crate::routes::roots::roots_from_secret;
 use crate::routes::secrets::{find_secret, secret_data, users_from_secret};
 use crate::store::{ChangedObjects, View};
 
@@ -24,8 +26,11 @@ const PROXY_POLL_MS: u64 = 500;
 pub(super) struct ProxyConfig {
     resolver: RouteResolver,
     resolved: Arc<Resolved>,
+    options: ProxyOptions,
     /// By secret name.
     users: Cache<Blob, Result<Redacted, String>>,
+    /// By secret name.
+    roots: Cache<Blob, Result<String, String>>,
     /// By host.
     from_secrets: Cache<Blob, Option<Arc<Entry>>>,
     /// By host.
@@ -33,6 +38,11 @@ pub(super) struct ProxyConfig {
 }
 
 impl ProxyConfig {
+    /// Whether the swarm's settings or the proxy's options differ from those of the last entries.
+    pub(super) fn has_new_settings(&self, view: &View, changed: &ChangedObjects) -> bool {
+        changed.cluster || (changed.volumes && self.options != *view.proxy_options())
+    }
+
     /// All entries for `view`; `None` if nothing that they depend on has changed since the last call.
     pub(super) fn entries_if_changed(
         &mut self,
@@ -42,26 +52,40 @@ impl ProxyConfig {
     ) -> Option<Assignments> {
         let resolved = self.resolver.resolve(view);
         let has_same_routes = Arc::ptr_eq(&resolved, &std::mem::replace(&mut self.resolved, resolved.clone()));
-        let has_same_secrets = changed.blobs.is_empty() || resolved.services.is_empty();
-        if has_same_routes && has_same_secrets && !changed.cluster && !changed.certificates {
+        let uses_no_secret = resolved.services.is_empty() && self.options.fallback_cert_secret.is_empty();
+        let has_same_secrets = changed.blobs.is_empty() || uses_no_secret;
+        if has_same_routes && has_same_secrets && !self.has_new_settings(view, changed) && !changed.certificates {
             return None;
         }
+        self.options = view.proxy_options().clone();
         // The control API has validated them.
-        let mut entries = Vec::from_iter(spec.settings().map(|settings| Arc::new(Entry::Settings(settings))));
-        entries.extend(resolved.services.iter().map(|service| Arc::new(Entry::Routes(self.with_users(view, service)))));
+        let settings = spec.settings().and_then(|rest| Ok(Settings { front: self.options.front_settings()?, ..rest }));
+        let mut entries = Vec::from_iter(settings.map(|settings| Arc::new(Entry::Settings(settings))));
+        entries.extend(self.fallback_entry(view));
+        entries
+            .extend(resolved.services.iter().map(|service| Arc::new(Entry::Routes(self.with_secrets(view, service)))));
         for (host, tls) in &resolved.certificates {
             entries.extend(self.certificate_entries(view, host, tls).into_iter().flatten());
         }
         self.users.evict_unused();
+        self.roots.evict_unused();
         self.from_secrets.evict_unused();
         self.issued.evict_unused();
         Some(entries.into_iter().map(Assignment::Proxy).map(|assignment| (assignment.key(), assignment)).collect())
     }
 
-    /// Fills in the users of basic authentication. A route whose secret is unusable refuses all requests.
-    fn with_users(&mut self, view: &View, service: &ServiceRoutes) -> ServiceRoutes {
+    /// Fills in the tasks' CA and the users of basic authentication. A route whose secret is unusable refuses all requests.
+    fn with_secrets(&mut self, view: &View, service: &ServiceRoutes) -> ServiceRoutes {
         let mut service = service.clone();
         for route in &mut service.routes {
+            if let Some(tls) = route.target.as_mut().and_then(|target| target.tls.as_mut())
+                && let Some(name) = &tls.ca_secret
+            {
+                match find_secret(view, name).and_then(|secret| self.roots.get(name, secret, roots_from_secret)) {
+                    Ok(roots) => tls.roots_pem = roots,
+                    Err(reason) => _ = route.error.get_or_insert(reason),
+                }
+            }
             for middleware in &mut route.middlewares {
                 let Middleware::BasicAuth(auth) = middleware else { continue };
                 let Some(name) = &auth.secret else { continue };
@@ -72,6 +96,12 @@ impl ProxyConfig {
             }
         }
         service
+    }
+
+    fn fallback_entry(&mut self, view: &View) -> Option<Arc<Entry>> {
+        let secret = find_secret(view, &self.options.fallback_cert_secret).ok()?;
+        self.from_secrets
+            .get(FALLBACK_HOST, secret, |it| Some(Arc::new(Entry::Certificate(fallback_certificate(it).ok()?.0))))
     }
 
     /// A host's certificate and challenge. If it has none, `ListRoutes` says why.

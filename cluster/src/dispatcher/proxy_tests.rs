@@ -75,6 +75,21 @@ impl Swarm {
 }
 
 #[test]
+fn a_proxy_that_would_ignore_trusted_fronts_is_stopped_until_its_upgrade() {
+    let mut swarm = Swarm::new();
+    swarm.receive("edge");
+    let options = ProxyOptions { trusted_from: vec!["10.0.0.0/8".into()], ..ProxyOptions::default() };
+    swarm.commit(vec![swarm.store.view().put_record("", options)]);
+    assert_eq!(Vec::from_iter(swarm.receive("edge").into_values()), [None, None, None]);
+
+    let mut node = Node::clone(swarm.store.view().nodes().get("edge").unwrap());
+    node.description.as_mut().unwrap().level = crate::store::RECORDS_SINCE;
+    swarm.commit(vec![update(node)]);
+    let entries = swarm.receive("edge");
+    assert!(matches!(entries["settings"].as_deref(), Some(Entry::Settings(it)) if it.front.trusted_from.len() == 1));
+}
+
+#[test]
 fn only_nodes_with_a_proxy_receive_private_keys() {
     let mut swarm = Swarm::new();
     let all = ["certificate/a.localhost", "routes/s", "settings"];

@@ -18,6 +18,8 @@ pub(crate) enum SecretUse {
     Users,
     /// The certificate of this host.
     Certificate(String),
+    /// The CA of the tasks' certificates.
+    Roots,
 }
 
 /// The names of a route's secrets, with their uses.
@@ -26,14 +28,21 @@ pub(crate) fn secret_uses(route: &Route) -> impl Iterator<Item = (&str, SecretUs
         Middleware::BasicAuth(auth) => Some((auth.secret.as_deref()?, SecretUse::Users)),
         _ => None,
     });
-    users.chain(match &route.tls {
+    let roots = route.target.as_ref().and_then(|target| target.tls.as_ref()?.ca_secret.as_deref());
+    users.chain(roots.map(|name| (name, SecretUse::Roots))).chain(match &route.tls {
         Tls::Secret(name) => Some((name.as_str(), SecretUse::Certificate(route.matcher.host.to_string()))),
         _ => None,
     })
 }
 
-/// The secret of this name.
+/// The secret of this name, if proxies may receive it.
 pub(crate) fn find_secret<'a>(view: &'a View, name: &str) -> Result<&'a Arc<Blob>, String> {
+    super::options::check_may_leave_managers(view.proxy_options(), name)?;
+    find_any_secret(view, name)
+}
+
+/// The secret of this name, even if it is for managers only.
+pub(crate) fn find_any_secret<'a>(view: &'a View, name: &str) -> Result<&'a Arc<Blob>, String> {
     let found = view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret);
     found.ok_or_else(|| format!("secret not found: {name}: create it with `skep secret create`"))
 }

@@ -6,7 +6,7 @@ use skep_cluster::api::{
     self, Cluster, ClusterSpec, LogDriver, RotateRoot, ServiceSpec, TaskSpec, UpdateClusterRequest,
 };
 
-use super::{PlacementStrategy, check_certificate_expiry, root};
+use super::{PlacementStrategy, check_certificate_expiry, proxy_options, root};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::convert::routes::{merge_proxy_spec, to_docker_proxy_config};
@@ -90,8 +90,14 @@ impl Engine {
         if !info.control_available {
             return;
         }
-        let asked = async { self.swarm().await?.inspect().await };
-        match tokio::time::timeout(INFO_SETTINGS_TIMEOUT, asked).await {
+        let fetch = async {
+            let client = self.swarm().await?;
+            let (mut swarm, options) = tokio::try_join!(client.inspect(), client.proxy_options())?;
+            // Not in `inspect`, whose spec clients write back.
+            swarm.spec.other.extend(proxy_options::to_info_json(&options).map(|it| ("ProxyOptions".to_owned(), it)));
+            Ok::<_, Error>(swarm)
+        };
+        match tokio::time::timeout(INFO_SETTINGS_TIMEOUT, fetch).await {
             Ok(Ok(swarm)) => info.cluster = Some(swarm.into()),
             Ok(Err(error)) => tracing::debug!(%error, "cannot read the swarm's settings; they are omitted from info"),
             Err(_) => tracing::debug!("timed out waiting for a leader; the swarm's settings are omitted from info"),

@@ -9,7 +9,7 @@ mod snapshot;
 mod tokens;
 mod upgrade;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use skep_engine::docker::mount::Driver;
 use skep_engine::docker::swarm::{
     CaConfig, Dispatcher, ExternalCa, InitRequest, Orchestration, Raft, SwarmSpec, TaskDefaults,
@@ -82,6 +82,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         ..InitRequest::default()
     };
     let is_recovery = args.force_new_cluster && node.engine().is_in_swarm();
+    let options = proxy::initial_proxy_options(&args.settings.proxy)?;
     if is_recovery {
         warn_ignored_flags(args);
     }
@@ -91,7 +92,15 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         recover::print_backup_advice(node);
     }
     join::print_warnings(&node.engine().diagnose_firewall());
-    print_init_result(&founded)
+    // First, because it may hold the unlock key.
+    let status = print_init_result(&founded)?;
+    if options.is_some() {
+        let set =
+            async { node.engine().swarm().await?.change_with_proxy_options(SwarmChange::default(), options).await };
+        context::block_on(async { Ok(set.await?) })
+            .context("the swarm exists, but lacks its settings for fronts: set them with `skep swarm update`")?;
+    }
+    Ok(status)
 }
 
 /// Warns of flags that `--force-new-cluster` ignores. They are not errors: after losing quorum, users may repeat the
@@ -160,7 +169,10 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
         proxy: proxy::proxy_config_from_flags(&args.settings.proxy)?,
     };
     change.check()?;
-    let new_key = context::block_on(async { Ok(node.engine().swarm().await?.change(change).await?) })?;
+    let options = proxy::proxy_options_from_flags(&args.settings.proxy);
+    let new_key = context::block_on(async {
+        Ok(node.engine().swarm().await?.change_with_proxy_options(change, options).await?)
+    })?;
     output::print_line("Swarm updated.")?;
     if let Some(key) = new_key {
         output::print(&lock::format_unlock_instructions(&key))?;

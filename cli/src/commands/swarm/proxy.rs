@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use skep_engine::docker::swarm::ProxyConfig;
+use skep_engine::swarm::proxy_options::{ProxyOptionList, ProxyOptions, ProxyOptionsChange, is_staging_directory};
 
 use crate::args::route::ProxyFlags;
 
@@ -29,7 +30,49 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
              node.labels, node.id and node.role are set by the managers."
         );
     }
+    if flags.acme_directory.as_deref().is_some_and(is_staging_directory) {
+        eprintln!(
+            "WARNING: clients do not trust the certificates of a staging directory. Valid certificates stay in use, but \
+             are not renewed until you switch back."
+        );
+    }
     Ok((config != ProxyConfig::default()).then_some(config))
+}
+
+/// The options that the flags change; `None` without such a flag.
+pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
+    // CDNs publish their networks one a line, and Traefik lists them with commas.
+    let list = |values: &[String]| {
+        let items = values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
+        (!values.is_empty()).then(|| ProxyOptionList { values: items.map(str::to_owned).collect() })
+    };
+    let change = ProxyOptionsChange {
+        trusted_from: list(&flags.proxy_trusted_from),
+        client_ip_header: flags.proxy_client_ip_header.clone(),
+        health_path: flags.proxy_health_path.clone(),
+        fallback_cert_secret: flags.proxy_fallback_cert.clone(),
+        dns_solvers: list(&flags.acme_dns),
+        eab_secret: flags.acme_eab.clone(),
+    };
+    if change.trusted_from.iter().flat_map(|list| &list.values).any(|network| network.ends_with("/0")) {
+        eprintln!(
+            "WARNING: with a /0 in --proxy-trusted-from, every client can choose its address, and so pass allow lists \
+             and rate limits. Name only the networks of your CDN or load balancer."
+        );
+    }
+    (change != ProxyOptionsChange::default()).then_some(change)
+}
+
+/// The same for `swarm init`, validated before there is a swarm.
+pub(super) fn initial_proxy_options(flags: &ProxyFlags) -> Result<Option<ProxyOptionsChange>> {
+    let Some(change) = proxy_options_from_flags(flags) else { return Ok(None) };
+    let options = change.apply_to(&ProxyOptions::default()).map_err(anyhow::Error::msg)?;
+    ensure!(
+        options.fallback_cert_secret.is_empty() && options.dns_solvers.is_empty() && options.eab_secret.is_empty(),
+        "--proxy-fallback-cert, --acme-dns and --acme-eab name secrets, which need a running swarm: create the swarm and \
+         the secret, then pass the flag to `skep swarm update`"
+    );
+    Ok(Some(change))
 }
 
 /// Whether a constraint tests something that a node reports about itself.
@@ -63,6 +106,15 @@ mod tests {
         for constraint in ["", "node.labels.node.ip==1", "node.id==abc", "node.role==manager"] {
             assert!(!is_reported_by_node(constraint), "{constraint}");
         }
+    }
+
+    #[test]
+    fn trusted_networks_may_be_a_published_list_and_init_takes_no_secrets() {
+        let proxy_trusted_from = vec!["10.0.0.0/8\r\n::1, ::2\n".to_owned()];
+        let flags = ProxyFlags { proxy_trusted_from, ..ProxyFlags::default() };
+        let change = initial_proxy_options(&flags).unwrap().unwrap();
+        assert_eq!(change.trusted_from.unwrap().values, ["10.0.0.0/8", "::1", "::2"]);
+        assert!(initial_proxy_options(&ProxyFlags { acme_eab: Some("eab".to_owned()), ..flags }).is_err());
     }
 
     #[test]

@@ -1,0 +1,38 @@
+//! The proxy's options for fronts, DNS-01 and external account binding.
+
+use serde_json::{Value, json};
+use skep_cluster::api::GetProxyOptionsRequest;
+pub use skep_cluster::api::{DnsSolver, ProxyOptionList, ProxyOptions, ProxyOptionsChange};
+pub use skep_cluster::executor::is_staging_directory;
+
+use crate::ErrorKind;
+use crate::client::Swarm;
+use crate::error::Result;
+
+impl Swarm {
+    /// The proxy's options. [`Swarm::change_with_proxy_options`] sets them.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotAManager`].
+    pub async fn proxy_options(&self) -> Result<ProxyOptions> {
+        match self.client().get_proxy_options(GetProxyOptionsRequest {}).await {
+            // None can be set while a manager's release does not know them.
+            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(ProxyOptions::default()),
+            result => Ok(result?),
+        }
+    }
+}
+
+/// The options as `info` reports them; `None` for the defaults.
+pub(super) fn to_info_json(options: &ProxyOptions) -> Option<Value> {
+    (*options != ProxyOptions::default()).then(|| {
+        json!({
+            "TrustedFrom": options.trusted_from,
+            "ClientIPHeader": options.client_ip_header,
+            "HealthPath": options.health_path,
+            "FallbackCert": options.fallback_cert_secret,
+            "ACMEDNS": Vec::from_iter(options.dns_solvers.iter().map(ToString::to_string)),
+            "ACMEEAB": options.eab_secret,
+        })
+    })
+}

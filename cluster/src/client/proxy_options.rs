@@ -1,0 +1,17 @@
+//! Calls about the proxy's options, through this manager's agent.
+
+use futures::future::BoxFuture;
+
+use super::volumes::{calls, unwrap_response};
+use super::{Client, MESSAGE_BYTES_MAX};
+use crate::api::route_settings_client::RouteSettingsClient;
+use crate::api::{GetProxyOptionsRequest, ProxyOptions, UpdateClusterResponse, UpdateProxyOptionsRequest};
+use crate::error::Error;
+
+calls! {
+    RouteSettingsClient:
+    /// The options for fronts, DNS-01 and external account binding.
+    get_proxy_options(GetProxyOptionsRequest) -> ProxyOptions;
+    /// Changes them and the swarm's other settings in one transaction.
+    update_proxy_options(UpdateProxyOptionsRequest) -> UpdateClusterResponse;
+}

@@ -1,0 +1,137 @@
+//! The `RouteSettings` service, and the checks that keep its secrets usable and on the managers.
+
+use std::sync::Arc;
+
+use itertools::Itertools;
+use tonic::{Request, Response, Status};
+
+use super::idempotency::IdempotencyKey;
+use super::volumes::delegate_unary;
+use super::{ControlService, backups, secrets};
+use crate::api::route_settings_server::RouteSettings;
+use crate::api::{
+    GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, StoreAction, UpdateClusterResponse,
+    UpdateProxyOptionsRequest,
+};
+use crate::certificates;
+use crate::error::Error;
+use crate::executor::DnsClient;
+use crate::model::{Blob, BlobKind, ProxySpec, ServiceSpec, proxy_node_filter};
+use crate::routes::options::{OptionSecret, check_may_leave_managers, fallback_certificate};
+use crate::routes::secrets::{find_any_secret, secret_data};
+use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+
+delegate_unary! {
+    RouteSettings:
+    get_proxy_options(GetProxyOptionsRequest) -> ProxyOptions;
+    update_proxy_options(UpdateProxyOptionsRequest) -> UpdateClusterResponse;
+}
+
+impl ControlService {
+    /// Sets the client that validates the secrets of DNS providers.
+    pub(crate) fn with_dns_client(self, dns: Option<Arc<dyn DnsClient>>) -> Self {
+        Self { dns, ..self }
+    }
+
+    async fn get_proxy_options(&self, _: GetProxyOptionsRequest) -> Result<ProxyOptions, Error> {
+        Ok(self.read_linearizable_view().await?.proxy_options().clone())
+    }
+
+    async fn update_proxy_options(&self, request: UpdateProxyOptionsRequest) -> Result<UpdateClusterResponse, Error> {
+        self.update_cluster_and_options(request.cluster.unwrap_or_default(), request.change.as_ref()).await
+    }
+
+    /// The action that applies `change`, if it changes anything. `proxy` is stored in the same transaction.
+    pub(super) fn decide_proxy_options(
+        &self,
+        view: &View,
+        proxy: Option<&ProxySpec>,
+        change: &ProxyOptionsChange,
+    ) -> Result<Option<StoreAction>, Error> {
+        let stored = view.proxy_options();
+        let options = change.apply_to(stored).map_err(Error::bad_argument)?;
+        if options == *stored {
+            return Ok(None);
+        }
+        require_min_schema_level(view, RECORDS_SINCE, "the settings for fronts, DNS-01 and account binding")
+            .map_err(|error| Error::conflict(error.to_string()))?;
+        for (name, usage) in OptionSecret::all(&options) {
+            if !OptionSecret::uses_of(stored, name).contains(&usage) {
+                self.check_new_option_secret(view, name, usage)?;
+            }
+        }
+        check_may_leave_managers(&options, &options.fallback_cert_secret).map_err(Error::bad_argument)?;
+        if let Some(proxy) = proxy.filter(|proxy| proxy.enabled && !stored.affect_proxies()) {
+            check_no_proxy_stops(view, proxy, &options)?;
+        }
+        let is_default = options == ProxyOptions::default();
+        Ok(Some(if is_default { remove_record::<ProxyOptions>("") } else { view.put_record("", options) }))
+    }
+
+    fn check_new_option_secret(&self, view: &View, name: &str, usage: OptionSecret) -> Result<(), Error> {
+        let flag = usage.flag();
+        // The name is left out: a user may have passed the credentials themselves.
+        let secret = find_any_secret(view, name)
+            .map_err(|_| Error::bad_argument(format!("secret not found: {flag} takes a name from `skep secret ls`")))?;
+        self.check_option_secret(secret, usage)?;
+        if !usage.is_for_managers_only() {
+            return Ok(());
+        }
+        secrets::check_not_used_by_services(view, secret)
+            .and_then(|()| self.check_not_used_by_routes(view, secret))
+            .and_then(|()| backups::check_not_used_by_targets(view, secret))
+            .map_err(|error| Error::conflict(format!("{flag} needs a secret that no worker gets, but {error}")))
+    }
+
+    fn check_option_secret(&self, secret: &Blob, usage: OptionSecret) -> Result<(), Error> {
+        let named = |reason: String| format!("secret {}: {reason}", secret.name());
+        let checked = secret_data(secret).and_then(|data| match (usage, &self.dns) {
+            (OptionSecret::FallbackCertificate, _) => fallback_certificate(secret).map(drop),
+            (OptionSecret::AccountBinding, _) => certificates::parse_binding(data).map(drop).map_err(named),
+            (OptionSecret::DnsProvider, Some(dns)) => dns.validate(data).map(drop).map_err(named),
+            (OptionSecret::DnsProvider, None) => Err("this manager was started without DNS-01 support".to_owned()),
+        });
+        checked.map_err(|reason| Error::bad_argument(format!("{}: {reason}", usage.flag())))
+    }
+
+    /// Refuses a version of a secret that an option could not use.
+    pub(super) fn check_secret_fits_options(&self, view: &View, blob: &Blob) -> Result<(), Error> {
+        uses_of_blob(view, blob).dedup().try_for_each(|usage| self.check_option_secret(blob, usage))
+    }
+}
+
+fn uses_of_blob(view: &View, blob: &Blob) -> impl Iterator<Item = OptionSecret> {
+    OptionSecret::uses_of(view.proxy_options(), blob.name()).filter(move |_| blob.kind == BlobKind::Secret)
+}
+
+pub(super) fn check_not_used_by_options(view: &View, blob: &Blob) -> Result<(), Error> {
+    uses_of_blob(view, blob).next().map_or(Ok(()), |usage| {
+        Err(Error::in_use(format!(
+            "secret '{}' is in use by the swarm's settings: free it by `skep swarm update {}`",
+            blob.name(),
+            usage.flag()
+        )))
+    })
+}
+
+/// Refuses a service whose tasks would get a secret that is for managers only.
+pub(super) fn check_task_secrets(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
+    let mut used = spec.task.container.secrets.iter().filter_map(|it| view.blobs().get(it.blob_id.as_str()));
+    used.try_for_each(|it| check_may_leave_managers(view.proxy_options(), it.name())).map_err(Error::bad_argument)
+}
+
+fn check_no_proxy_stops(view: &View, proxy: &ProxySpec, options: &ProxyOptions) -> Result<(), Error> {
+    let is_selected = proxy_node_filter(proxy);
+    let mut proxies = view.nodes().values().filter(|node| !node.is_down() && is_selected(node));
+    proxies.find(|node| node.ignores_proxy_options(options)).map_or(Ok(()), |node| {
+        Err(Error::conflict(format!(
+            "node {} runs an older release of skep, whose proxy cannot serve behind a front: upgrade it, or exclude it \
+             with --proxy-constraint",
+            node.hostname()
+        )))
+    })
+}
+
+#[cfg(test)]
+#[path = "proxy_options_tests.rs"]
+mod tests;

@@ -1,0 +1,72 @@
+//! The secrets that the proxy's options name.
+
+use skep_routes::config::FALLBACK_HOST;
+
+use super::secrets::{find_secret, secret_data};
+use crate::api::ProxyOptions;
+use crate::certificates::parse_bundle;
+use crate::model::Blob;
+use crate::store::View;
+
+/// What an option needs a secret for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OptionSecret {
+    FallbackCertificate,
+    DnsProvider,
+    AccountBinding,
+}
+
+impl OptionSecret {
+    /// The names of the options' secrets, with their uses.
+    pub(crate) fn all(options: &ProxyOptions) -> impl Iterator<Item = (&str, Self)> {
+        let single =
+            [(&*options.fallback_cert_secret, Self::FallbackCertificate), (&*options.eab_secret, Self::AccountBinding)];
+        let solvers = options.dns_solvers.iter().map(|solver| (&*solver.secret, Self::DnsProvider));
+        solvers.chain(single).filter(|(name, _)| !name.is_empty())
+    }
+
+    /// The uses of one secret.
+    pub(crate) fn uses_of(options: &ProxyOptions, name: &str) -> impl Iterator<Item = Self> {
+        Self::all(options).filter(move |(used, _)| *used == name).map(|(_, usage)| usage)
+    }
+
+    pub(crate) fn flag(self) -> &'static str {
+        match self {
+            Self::FallbackCertificate => "--proxy-fallback-cert",
+            Self::DnsProvider => "--acme-dns",
+            Self::AccountBinding => "--acme-eab",
+        }
+    }
+
+    pub(crate) fn is_for_managers_only(self) -> bool {
+        self != Self::FallbackCertificate
+    }
+}
+
+/// Refuses a secret that must not reach a task, a proxy or a worker's backup.
+pub(crate) fn check_may_leave_managers(options: &ProxyOptions, name: &str) -> Result<(), String> {
+    OptionSecret::uses_of(options, name).find(|usage| usage.is_for_managers_only()).map_or(Ok(()), |usage| {
+        Err(format!(
+            "secret {name} holds the credentials of {}, which only managers may have: use another secret",
+            usage.flag()
+        ))
+    })
+}
+
+/// The certificate in a secret of `--proxy-fallback-cert`, and when it expires.
+pub(crate) fn fallback_certificate(secret: &Blob) -> Result<(skep_routes::config::Certificate, i64), String> {
+    let mut bundle =
+        parse_bundle(secret_data(secret)?, "*").map_err(|reason| format!("secret {}: {reason}", secret.name()))?;
+    FALLBACK_HOST.clone_into(&mut bundle.certificate.host);
+    Ok((bundle.certificate, bundle.expires_at_ns))
+}
+
+/// What `route ls` reports about the fallback certificate.
+pub(crate) fn fallback_warning(view: &View, now_ns: i64) -> Option<String> {
+    let name = Some(&view.proxy_options().fallback_cert_secret).filter(|name| !name.is_empty())?;
+    match find_secret(view, name).and_then(|secret| fallback_certificate(secret)) {
+        Ok((_, expires_at_ns)) => (expires_at_ns <= now_ns)
+            .then(|| format!("the fallback certificate has expired: replace it with `skep secret update {name}`")),
+        Err(reason) => Some(format!("the fallback certificate is not served: {reason}")),
+    }
+}

@@ -1,0 +1,24 @@
+//! Queries about the proxy's options.
+
+use std::sync::LazyLock;
+
+use super::{RECORDS_SINCE, View};
+use crate::api::ProxyOptions;
+use crate::model::Node;
+
+impl View {
+    /// The stored options, or the defaults.
+    pub(crate) fn proxy_options(&self) -> &ProxyOptions {
+        static DEFAULT: LazyLock<ProxyOptions> = LazyLock::new(ProxyOptions::default);
+        self.record("").unwrap_or(&*DEFAULT)
+    }
+}
+
+impl Node {
+    /// Whether its proxy would ignore one of these options. Such a node gets no proxy: it would take a front for the
+    /// client, and so admit everybody to a route that allows the front's network.
+    pub(crate) fn ignores_proxy_options(&self, options: &ProxyOptions) -> bool {
+        let is_old = self.description.as_ref().is_some_and(|description| description.level < RECORDS_SINCE);
+        is_old && self.supports_routes() && options.affect_proxies()
+    }
+}
