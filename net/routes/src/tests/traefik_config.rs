@@ -91,6 +91,7 @@ fn a_router_is_served_only_where_traefik_serves_it() {
         ("E.plain.http.encodedCharacters.allowEncodedSlash=true", "", "Http:a.com"),
         ("providers.swarm=true", "R.r.rule=Host(`a`, `b`)", "!Http:a !Http:b"),
         ("providers.swarm=true", "R.r.rule=HostRegexp(`a`)", "Http:~a"),
+        ("providers.swarm=true", "R.r.rule=HostRegexp(`{any:.+}`)", ""),
         ("providers.swarm=true; core.defaultRuleSyntax=v2", "R.r.rule=HostRegexp(`a`)", "Http:a"),
     ] {
         let resolved = resolve(&format!("{PORTS}; {fixed}"), "", &format!("{ROUTER}; {labels}"));

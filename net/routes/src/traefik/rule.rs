@@ -79,6 +79,10 @@ impl Rule {
                 )),
             };
             match matcher {
+                // It matches no host in Traefik, so a leftover catch-all must not block them all.
+                Ok(_) if lower == "hostregexp" && syntax == Syntax::Regexes && is_template(text) => {
+                    Self { matchers: Vec::new(), error: check_syntax(&lower, text, syntax).err() }
+                }
                 Ok(matcher) => Self { matchers: vec![matcher], error: check_syntax(&lower, text, syntax).err() },
                 // An invalid host must not block its path on all other hosts.
                 Err(error) if lower.starts_with("host") => Self { matchers: Vec::new(), error: Some(error) },
