@@ -1,6 +1,7 @@
 """A gRPC server on port 9000 or, with the arguments ROOTS HOST ADDRESS, its client. Messages are plain bytes."""
 
 import concurrent.futures
+import itertools
 import pathlib
 import queue
 import sys
@@ -16,13 +17,18 @@ def unary(request, context):
 
 
 def serve():
+    counter = itertools.count()
     methods = {
+        "Count": grpc.unary_unary_rpc_method_handler(lambda request, _: b"%d %s" % (next(counter), request)),
         "Unary": grpc.unary_unary_rpc_method_handler(unary),
         "Split": grpc.unary_stream_rpc_method_handler(lambda request, _: iter(request.split())),
         "Join": grpc.stream_unary_rpc_method_handler(lambda requests, _: b" ".join(requests)),
         "Chat": grpc.stream_stream_rpc_method_handler(lambda requests, _: (request.upper() for request in requests)),
     }
-    server = grpc.server(concurrent.futures.ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("Echo", methods)])
+    # The server sends GOAWAY several times a second, and refuses streams above its limit.
+    options = [("grpc.max_connection_age_ms", 200), ("grpc.max_concurrent_streams", 4)]
+    handlers = [grpc.method_handlers_generic_handler("Echo", methods)]
+    server = grpc.server(concurrent.futures.ThreadPoolExecutor(4), handlers, options=options)
     server.add_insecure_port("0.0.0.0:9000")
     server.start()
     print("listening", flush=True)
@@ -31,7 +37,7 @@ def serve():
 
 def call(roots, host, address):
     credentials = grpc.ssl_channel_credentials(pathlib.Path(roots).read_bytes())
-    options = [("grpc.ssl_target_name_override", host), ("grpc.enable_http_proxy", 0)]
+    options = [("grpc.ssl_target_name_override", host), ("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0)]
     channel = grpc.secure_channel(f"ipv4:{address}:443", credentials, options)
     large = b"x" * 3_000_000
     response, details = channel.unary_unary("/Echo/Unary").with_call(large, timeout=60)
@@ -48,6 +54,12 @@ def call(roots, host, address):
         assert next(replies) == message.upper()
     outgoing.put(None)
     assert list(replies) == [] and replies.code() == grpc.StatusCode.OK
+    # Each call is processed exactly once, so the numbers have no gap.
+    requests = [b"%d" % index * 100 for index in range(2000)]
+    with concurrent.futures.ThreadPoolExecutor(16) as pool:
+        counted = list(pool.map(lambda request: channel.unary_unary("/Echo/Count")(request, timeout=60).split(), requests))
+    numbers = [int(number) for number, _ in counted]
+    assert [echo for _, echo in counted] == requests and max(numbers) - min(numbers) == len(requests) - 1
     print("ok")
 
 

@@ -79,7 +79,7 @@ mod extended {
     }
 
     #[test]
-    fn grpc_calls_stream_in_both_directions() {
+    fn grpc_calls_stream_in_both_directions_and_survive_goaway() {
         let lab = Lab::new(2).unwrap().patient();
         let site = Site::new(&lab, 1);
         site.create_python("grpc", "grpc_echo.py", "--route grpc.internal:9000,protocol=h2c");
