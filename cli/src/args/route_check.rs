@@ -9,13 +9,13 @@ pub(crate) struct Inputs {
     #[arg(short, long, value_name = "list")]
     pub compose_file: Vec<String>,
     /// Read the stacks' variables from this file instead of ".env"
-    #[arg(long, value_name = "list", requires = "compose_file")]
+    #[arg(long, value_name = "list")]
     pub env_file: Vec<String>,
     /// Specify a profile to enable
-    #[arg(long, value_name = "list", requires = "compose_file")]
+    #[arg(long, value_name = "list")]
     pub profile: Vec<String>,
     /// Name of each stack, in the order of -c
-    #[arg(long, value_name = "list", requires = "compose_file")]
+    #[arg(long, value_name = "list")]
     pub stack: Vec<String>,
     /// File or directory with Traefik's dynamic configuration (default: that of its service)
     #[arg(long, value_name = "list")]

@@ -89,6 +89,8 @@ fn load_stacks(inputs: &Inputs) -> Result<Option<Vec<Service>>> {
         [0, inputs.compose_file.len()].contains(&inputs.stack.len()),
         "give --stack once for each -c, or not at all"
     );
+    let has_options = !inputs.env_file.is_empty() || !inputs.profile.is_empty();
+    ensure!(!has_options || !inputs.compose_file.is_empty(), "--env-file and --profile require -c");
     let (mut services, mut names) = (Vec::new(), BTreeSet::new());
     for (index, list) in inputs.compose_file.iter().enumerate() {
         let name = inputs.stack.get(index).cloned().unwrap_or_else(|| default_stack_name(list));

@@ -16,7 +16,10 @@ pub(crate) fn is_traefik_program(path: &str) -> bool {
 
 /// `command` is the entrypoint followed by the arguments. An error quotes no value.
 pub(crate) fn parse_flags(command: &[String]) -> Result<Options, String> {
-    let mut rest = command.iter().skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh").peekable();
+    // An unset variable leaves an empty argument, at which Traefik stops reading. At the end, that loses nothing.
+    let count = command.iter().rposition(|argument| !argument.is_empty()).map_or(0, |last| last + 1);
+    let mut rest =
+        command.iter().take(count).skip_while(|it| is_traefik_program(it) || *it == "/entrypoint.sh").peekable();
     let mut options = Options::new();
     while let Some(argument) = rest.next() {
         let flag = argument.trim_start_matches('-');

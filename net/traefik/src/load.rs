@@ -161,7 +161,7 @@ fn complete(mut options: Options, traefik: Option<&Service>) -> Options {
         let Some(port) = address_port(&options, &name) else { continue };
         let published = service.ports.iter().filter(|(target, _)| *target == port).map(|(_, published)| *published);
         let published = published.max_by_key(|port| [80, 443].contains(port)).unwrap_or(0);
-        options.insert(format!("entrypoints.{name}.publishedport"), published.to_string());
+        options.entry(format!("entrypoints.{name}.publishedport")).or_insert_with(|| published.to_string());
     }
     options
 }

@@ -88,6 +88,12 @@ fn yaml_toml_flags_and_variables_give_the_same_options() {
 }
 
 #[test]
+fn an_empty_argument_is_accepted_only_at_the_end() {
+    let parse = |command: [&str; 2]| arguments::parse_flags(&command.map(str::to_owned)).ok();
+    assert_eq!([["--ping", ""], ["", "--ping"]].map(parse), [Some(options("ping=true")), None]);
+}
+
+#[test]
 fn list_items_with_commas_stay_apart() {
     assert_eq!(flat::parse("a.yml", "a: ['x{1,2}', y]\nb: []").unwrap(), options("a[0]=x{1,2} a[1]=y b="));
 }

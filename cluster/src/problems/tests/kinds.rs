@@ -77,6 +77,19 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
+fn a_refused_router_of_traefiks_files_is_a_problem() {
+    let mut swarm = Swarm::new();
+    swarm.change_cluster(|it| {
+        it.spec.proxy = Some(ProxySpec { enabled: true, traefik_labels: true, ..ProxySpec::default() })
+    });
+    let router = [("rule", "Host(`a`)"), ("entrypoints", "web"), ("service", "absent")];
+    let dynamic_options = router.map(|(key, value)| (format!("http.routers.a.{key}"), value.to_owned())).into();
+    let record = swarm.world.view.put_record("", crate::api::TraefikConfig { dynamic_options, ..Default::default() });
+    swarm.world.commit(vec![record]);
+    assert_eq!(swarm.listed(), "route a");
+}
+
+#[test]
 fn a_manager_with_a_full_disk_is_not_treated_as_gone() {
     let mut swarm = Swarm::new();
     swarm.manager(ManagerReport::CannotWrite("full".into()));

@@ -79,7 +79,7 @@ fn traefiks_configuration_is_checked_imported_and_served() {
 
 /// Only in `make test-all`.
 mod extended {
-    use skep_tests::api::newest;
+    use skep_tests::api::client;
 
     use super::*;
     use crate::routes::availability::failures_during;
@@ -94,7 +94,7 @@ mod extended {
         let (site, one) = (Site::without_proxy(&lab, 1), lab.node(1));
         let edge = format!(
             "ports: ['80:80', '443:443']\n    volumes: ['{}:/traefik:ro', '/var/run/docker.sock:/var/run/docker.sock:ro']",
-            newest("traefik").display()
+            client("proxies/bin/traefik").unwrap().display()
         );
         one.skep(&["stack", "deploy", "-c", &write_stack(&lab, &edge), "site"]).ok();
         site.wait(one, SHOP, 200);
