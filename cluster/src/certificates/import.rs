@@ -11,6 +11,7 @@ use crate::api::{
 };
 use crate::error::Error;
 use crate::executor::is_staging_directory;
+use crate::routes::RouteResolver;
 use crate::store::View;
 
 const PEM_BYTES_MAX: usize = 64 << 10;
@@ -42,10 +43,6 @@ pub(super) fn decide(
         Err(reason) => return respond(CertificateImport::Refused, &reason, Vec::new()),
     };
     let stored = record_of(view, &bundle.certificate.host);
-    if resolved.certificates.get(&stored.id) == Some(&Tls::Internal) {
-        let reason = "its route uses the internal CA: give it tls=acme or a certresolver, and import again";
-        return respond(CertificateImport::Refused, reason, Vec::new());
-    }
     // One that was issued later may have replaced a leaked key, so it stays even if it expires earlier.
     let is_as_good = |other: &RouteCertificate| {
         other.issuer == directory
@@ -57,7 +54,18 @@ pub(super) fn decide(
     }
     let mut record = stored.clone();
     bundle.install(&mut record, directory, now_ns);
-    respond(CertificateImport::Imported, "", spares::replace(view, &stored, record, now_ns))
+    let actions = spares::replace(view, &stored, record, now_ns);
+    let is_internal = |resolved: &Resolved| resolved.certificates.get(&stored.id) == Some(&Tls::Internal);
+    if is_internal(resolved) {
+        // A Traefik router without a resolver uses the internal CA only while its host has no ACME certificate.
+        let mut next = View::clone(view);
+        next.apply_speculatively(&actions, now_ns);
+        if is_internal(&RouteResolver::default().resolve(&next)) {
+            let reason = "its route uses the internal CA: give it tls=acme, and import again";
+            return respond(CertificateImport::Refused, reason, Vec::new());
+        }
+    }
+    respond(CertificateImport::Imported, "", actions)
 }
 
 fn parse(request: &ImportCertificateRequest, now_ns: i64) -> Result<Bundle, String> {

@@ -70,7 +70,8 @@ impl Rfc2136 {
             return Err(fail("the name is outside it; delegate it with a CNAME, or correct the secret's zone"));
         }
         let mut request = update_message(&zone, change, name, value);
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        #[allow(clippy::disallowed_methods, reason = "the server compares it with the real time")]
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let verifier = request.finalize(&self.signer, now).map_err(|error| fail(&error.to_string()))?;
         let mut failures = Vec::new();
         for address in addresses {

@@ -13,6 +13,8 @@ use crate::api::route_keys_server::RouteKeys;
 use crate::api::{ImportCertificateRequest, ImportCertificateResponse};
 use crate::certificates::KeyRotation;
 use crate::env::{AgentEnv, SeededRng};
+use crate::model::Service;
+use crate::store::{Store, update};
 
 const WILDCARD: &str = "*.example.com";
 
@@ -83,4 +85,27 @@ async fn an_import_that_cannot_be_served_is_refused() {
     }
     swarm.configure(|spec| spec.acme_directory = "https://acme-staging.invalid/directory".into()).await;
     assert!(import(&swarm, WILDCARD, &pem).await.unwrap_err().message().contains("staging directory"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_replaces_the_internal_certificate_of_a_router_without_a_resolver() {
+    let swarm = Fixture::new(&[], "acme").await;
+    swarm.configure(|spec| spec.traefik_labels = true).await;
+    let mut service = Service::clone(swarm.store.view().services().get("web").unwrap());
+    for (key, value) in [
+        ("enable", "true"),
+        ("http.routers.web.rule", "Host(`shop.example.com`)"),
+        ("http.routers.web.tls", "true"),
+        ("http.services.web.loadbalancer.server.port", "80"),
+    ] {
+        service.spec.annotations.labels.insert(format!("traefik.{key}"), value.to_owned());
+    }
+    swarm.store.propose(vec![update(service)]).await.unwrap();
+    swarm.lead(10).await;
+    assert_eq!(swarm.record(HOST).issuer, "internal");
+    let pem = certificate(&swarm, "CA", -1..89);
+    assert_eq!(import(&swarm, HOST, &pem).await.unwrap().outcome(), Imported);
+    swarm.lead(10).await;
+    let record = swarm.record(HOST);
+    assert_eq!(record.chain_pem + &record.key_pem, pem);
 }
