@@ -20,7 +20,7 @@ use crate::interim::InterimReceiver;
 use crate::limits::HEADER_BYTES;
 
 /// Headers of a request or response. hyper allocates room for all of them for each message.
-pub(crate) const MAX_HEADERS: usize = 500;
+pub(crate) const MAX_HEADERS: usize = 256;
 
 /// Returns when the connection has ended or was upgraded. After `closing`, it takes no further request.
 pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, closing: impl Future<Output = ()>) {

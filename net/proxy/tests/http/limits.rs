@@ -12,7 +12,7 @@ async fn large_headers_are_refused() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     check(&proxy.get("a.test", &format!("Large: {}\r\n", "x".repeat(60 << 10))).await, &["200 OK"]);
     for headers in
-        [format!("Large: {}\r\n", "x".repeat(65 << 10)), "Large: x".repeat(100_000) + "\r\n", "Many: x\r\n".repeat(499)]
+        [format!("Large: {}\r\n", "x".repeat(65 << 10)), "Large: x".repeat(100_000) + "\r\n", "Many: x\r\n".repeat(255)]
     {
         check(&proxy.get("a.test", &headers).await[..20], &[" 431 "]);
     }

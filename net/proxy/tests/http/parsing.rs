@@ -68,13 +68,13 @@ async fn response_headers_are_repaired_unless_the_framing_is_unclear() {
     for (headers, expected) in [
         ("X-Foo : bar\r\n", "\r\nX-Foo: bar\r\n"),
         ("X-Foo: a\r\n\tContent-Length: 1\r\n", "\r\nX-Foo: a Content-Length: 1\r\n"),
-        (&"Set-Cookie: a\r\n".repeat(499), &"Set-Cookie: a\r\n".repeat(499)),
-        (&"Set-Cookie: a\r\n".repeat(500), "502 Bad"),
+        (&"Set-Cookie: a\r\n".repeat(255), &"Set-Cookie: a\r\n".repeat(255)),
+        (&"Set-Cookie: a\r\n".repeat(256), "502 Bad"),
         ("Content-Length : 1\r\n", "502 Bad"),
         ("Transfer-Encoding: gzip, chunked\r\n", "502 Bad"),
     ] {
         let task = proxy.become_task("web").await;
-        let mut client = proxy.open(GET.replace("Host", &("Many: x\r\n".repeat(499) + "Host"))).await;
+        let mut client = proxy.open(GET.replace("Host", &("Many: x\r\n".repeat(255) + "Host"))).await;
         write(&mut accept(&task).await.0, OK.replace("Content", &format!("{headers}Content"))).await;
         check(&read_head(&mut client).await, &[expected]);
     }
