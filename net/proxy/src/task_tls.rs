@@ -1,7 +1,9 @@
 //! TLS from the proxy to a task.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -11,6 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skep_routes::TaskTls;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -44,9 +47,40 @@ impl TaskConnector {
         Ok(Self { http1: offering(b"http/1.1"), http2: offering(b"h2"), name: name.to_owned().try_into()? })
     }
 
-    pub(crate) async fn connect(&self, stream: TcpStream, is_http2: bool) -> io::Result<TlsStream<TcpStream>> {
+    pub(crate) async fn connect(&self, stream: TcpStream, is_http2: bool) -> io::Result<TaskStream> {
         let connector = if is_http2 { &self.http2 } else { &self.http1 };
-        connector.connect(self.name.clone(), stream).await
+        connector.connect(self.name.clone(), stream).await.map(TaskStream)
+    }
+}
+
+/// Ends normally even without TLS's `close_notify`, which Python's servers, among others, never send. HTTP still detects a cut
+/// response that has a length or chunks.
+pub(crate) struct TaskStream(TlsStream<TcpStream>);
+
+impl AsyncRead for TaskStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match Pin::new(&mut self.0).poll_read(context, buffer) {
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            other => other,
+        }
+    }
+}
+
+impl AsyncWrite for TaskStream {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, data)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }
 

@@ -1,4 +1,7 @@
-"""An HTTPS server that, like PHP behind FastCGI, reads only bodies with a Content-Length."""
+"""An HTTPS server that, like PHP behind FastCGI, reads only bodies with a Content-Length.
+
+Its responses have no length, and end without TLS's close_notify.
+"""
 
 import ssl
 from http.server import BaseHTTPRequestHandler, HTTPServer

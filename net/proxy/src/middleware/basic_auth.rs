@@ -104,5 +104,5 @@ fn decode_credentials(headers: &HeaderMap) -> Option<Vec<u8>> {
     let (scheme, encoded) = values.next()?.to_str().ok()?.split_once(' ')?;
     let is_basic =
         scheme.eq_ignore_ascii_case("basic") && encoded.len() <= MAX_CREDENTIALS_BYTES && values.next().is_none();
-    is_basic.then(|| STANDARD.decode(encoded.trim()).ok())?
+    is_basic.then(|| STANDARD.decode(encoded).ok())?
 }

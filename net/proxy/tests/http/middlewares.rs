@@ -97,6 +97,7 @@ async fn basic_auth_admits_only_current_users() {
     for headers in ["", "Authorization: Basic b3BzOnNlY3Jl\r\n", "Authorization: Basic %\r\n", &valid.repeat(2)] {
         check(&proxy.get("a.test", headers).await, &["401 Unauthorized", r#"Basic realm="a\"b""#]);
     }
+    check(&proxy.get("a.test", &valid.replace("Basic ", "Basic  ")).await, &["401 Unauthorized"]);
     proxy.set_routes(with_user("other"));
     check(&proxy.get("a.test", valid).await, &["401 Unauthorized"]);
 }
