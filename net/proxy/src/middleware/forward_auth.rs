@@ -177,7 +177,7 @@ fn replace_front_headers(request: &mut HeaderMap, call: &Call<'_>) -> Option<()>
     remove_where(request, |name| {
         is_forwarding_header(name) && !matches!(name, "x-real-ip" | "x-replaced-path" | "x-forwarded-proto")
     });
-    let port = call.host.header.to_str().ok()?.rsplit(':').next().filter(|_| call.host.has_port);
+    let port = call.host.header.to_str().ok()?.rsplit(':').next().filter(|port| call.host.has_port && !port.is_empty());
     let port = port.unwrap_or(if origin.scheme == Scheme::Https { "443" } else { "80" });
     request.insert(headers::X_FORWARDED_FOR, origin.client.to_string().try_into().ok()?);
     request.insert(headers::X_FORWARDED_HOST, call.host.header.clone());
