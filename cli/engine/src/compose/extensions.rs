@@ -4,7 +4,7 @@ use skep_compose::extensions::KEY;
 use skep_compose::model::Service;
 use skep_compose::{Project, Warning};
 
-use crate::swarm::routes::traefik::is_traefik_label;
+use crate::convert::traefik::is_traefik_label;
 
 const IGNORED: &str = "ignored: it applies only in a swarm, see `skep stack deploy`";
 

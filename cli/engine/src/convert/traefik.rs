@@ -1,8 +1,8 @@
 //! Converts a service's spec to what a check of Traefik's labels needs.
 
+use skep_cluster::model::BlobKind;
 use skep_traefik::{Mount, Service};
 
-use crate::blobs::BlobKind;
 use crate::docker::service::{PortConfig, ServiceSpec};
 
 /// The service without its configs and secrets: see [`mounted_blobs`].
@@ -54,6 +54,10 @@ pub(crate) fn mounted_blobs(spec: &ServiceSpec) -> Vec<(String, BlobKind, &str)>
         }
     }
     mounted
+}
+
+pub(crate) fn is_traefik_label(key: &str) -> bool {
+    key.split_once('.').is_some_and(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
 }
 
 /// A config or secret that is filled in for each task.

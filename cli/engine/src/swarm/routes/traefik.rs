@@ -12,7 +12,7 @@ use crate::ErrorKind;
 use crate::blobs::BlobKind;
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_spec;
-use crate::convert::traefik::{mounted_blobs, template_mount, to_checked_service};
+use crate::convert::traefik::{is_traefik_label, mounted_blobs, template_mount, to_checked_service};
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 
@@ -150,8 +150,4 @@ impl Swarm {
         }
         Ok(Some(skep_traefik::resolve(&services, &self.route_context().await?.context)))
     }
-}
-
-pub(crate) fn is_traefik_label(key: &str) -> bool {
-    key.split_once('.').is_some_and(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
 }
