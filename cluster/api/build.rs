@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "route_settings.proto",
         "routes.proto",
         "status.proto",
+        "traefik.proto",
         "certificates.proto",
     ];
     println!("cargo:rerun-if-changed=../proto");
@@ -26,11 +27,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let secret = ["BlobVersion", "AssignedBlob", "CreateBlobRequest", "UpdateBlobRequest"]
         .map(|name| format!(".skep.v1.{name}"));
     let builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret).skip_debug([
+        ".skep.v1.ImportCertificateRequest",
         ".skep.v1.NetworkKey",
         ".skep.v1.ProxyEntry",
         ".skep.v1.RouteAuthority",
         ".skep.v1.RouteCertificate",
         ".skep.v1.RepositoryAccess",
+        ".skep.v1.TraefikConfig",
         ".skep.v1.VolumeStep",
     ]);
     let builder = secret.iter().fold(builder, |builder, name| builder.bytes(format!("{name}.data")));

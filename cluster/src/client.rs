@@ -3,9 +3,11 @@
 mod alerts;
 mod channel;
 mod connectivity;
+mod proxy_options;
 mod releases;
 mod routes;
 mod status;
+mod traefik;
 mod upgrade;
 mod volumes;
 

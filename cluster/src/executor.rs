@@ -4,6 +4,7 @@
 //! Implemented in `skep-engine` over the `runtime`, `net` and `image` crates, and by `sim::Machine` under test.
 
 mod acme;
+mod dns;
 mod images;
 mod upgrade;
 mod volumes;
@@ -20,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use crate::model::ProxyEntries;
 pub use acme::*;
+pub use dns::{DnsClient, DnsTiming};
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
 pub use upgrade::{Rollback, Upgrader};
 pub use volumes::{VolumeHost, VolumeSource};
@@ -265,6 +267,11 @@ pub trait Executor: Send + Sync + 'static {
 
     /// The client with which a leader orders certificates; `None` if it cannot.
     fn acme_client(&self) -> Option<Arc<dyn AcmeClient>> {
+        None
+    }
+
+    /// The client with which a leader publishes the records of DNS-01 challenges; `None` if it cannot.
+    fn dns_client(&self) -> Option<Arc<dyn DnsClient>> {
         None
     }
 

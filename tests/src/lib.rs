@@ -16,6 +16,7 @@ pub mod golden;
 pub mod host;
 pub mod http;
 pub mod images;
+pub mod knot;
 pub mod lab;
 pub mod leaks;
 pub mod manual;

@@ -15,7 +15,9 @@ impl CommandLine {
             Request::Variable(name) => self.values(&["--env", "--env-add"], Some('e')).any(|value| value == name),
             Request::ReadFile { path, .. } => self.names_input_file(path),
             Request::WriteFile { path, .. } => self.values(&["--out"], None).any(|value| value == path),
-            Request::Project(files, _) | Request::StackConfig(files, _) => self.has("stack") && self.names_all(files),
+            Request::Project(files, _) | Request::StackConfig(files, _) => {
+                (self.has("stack") || self.has("route")) && self.names_all(files)
+            }
             Request::Credentials(..) => self.is_set("--with-registry-auth"),
             Request::Listen(address) => {
                 self.has("port-forward") && self.0.iter().any(|it| listens_on(it) == Some(*address))
@@ -66,7 +68,7 @@ impl CommandLine {
         let is_payload = (self.has("secret") || self.has("config")) && (self.has("create") || self.has("update"));
         let options = self.values(&["--security-opt", "--security-opt-add", "--security-opt-rm"], None);
         let profiles = options.filter_map(|option| option.strip_prefix("seccomp")?.get(1..));
-        let files = self.values(&["--env-file", "--apply", "--acme-ca"], None);
+        let files = self.values(&["--env-file", "--apply", "--acme-ca", "--traefik-static", "--traefik-dynamic"], None);
         is_payload && self.has(path) || files.chain(profiles).any(|value| value == path)
     }
 
@@ -95,14 +97,16 @@ mod tests {
     fn a_manager_gets_only_what_the_command_line_names() {
         let read = || Request::ReadFile { path: "f".into(), limit: 1 };
         let listen = |address: &str| Request::Listen(address.parse().unwrap());
-        let files = StackFiles { files: vec!["a".into(), "b".into()], env_files: vec![], profiles: vec![] };
+        let files = || StackFiles { files: vec!["a".into(), "b".into()], env_files: vec![], profiles: vec![] };
         for (request, permitted, refused) in [
             (read(), "secret create s f", "secret rm f"),
+            (read(), "route check --traefik-static f", "route check --traefik-dynamic ."),
+            (Request::Project(files(), "s".into()), "route check -c a,b", "route check -c a"),
             (read(), "service create --env-file=f x", "service create --env-file=g f"),
             (read(), "service create --security-opt seccomp=f x", "service exec x cat f"),
             (Request::Variable("A".into()), "service exec -ite A x sh", "service exec -e A=1 x echo A"),
             (Request::WriteFile { path: "f".into(), size: 1 }, "stack plan --out f s", "stack plan -c f s"),
-            (Request::Project(files, "s".into()), "stack up -qca,b s", "stack up -c a b"),
+            (Request::Project(files(), "s".into()), "stack up -qca,b s", "stack up -c a b"),
             (Request::Credentials("r".into(), "n".into()), "--with-registry-auth", "--with-registry-auth=false"),
             (listen("127.0.0.1:80"), "service port-forward x 80", "service port-forward x 8080:80"),
             (listen("[::]:0"), "service port-forward x [::]::80", "service port-forward x :80"),

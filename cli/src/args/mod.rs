@@ -22,6 +22,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod oci;
 pub(crate) mod route;
+pub(crate) mod route_check;
 pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod service_run;

@@ -11,6 +11,12 @@ use crate::parse::proxy;
 pub(crate) enum Command {
     /// Print or rotate the root certificate of the internal CA
     Ca(Ca),
+    /// List what would differ if the proxy replaced Traefik
+    Check(Box<super::route_check::Check>),
+    /// Store Traefik's static and dynamic configuration in the swarm
+    Import(Box<super::route_check::Import>),
+    /// Import the certificates of Traefik's acme.json
+    ImportCerts(ImportCerts),
     /// Fetch the access log of this node's proxy
     Logs(Logs),
     /// List routes
@@ -18,7 +24,7 @@ pub(crate) enum Command {
     Ls(List),
     /// Replace the keys and certificates of hosts
     Renew(Renew),
-    /// Retry a failed certificate order now
+    /// Retry failed certificate orders now
     Retry(Retry),
 }
 
@@ -29,6 +35,15 @@ pub(crate) struct Ca {
     /// Replace the root and its certificates at once; clients need the new root
     #[arg(long)]
     pub rotate: bool,
+}
+
+/// `route import-certs`
+#[derive(Debug, Args)]
+#[command(override_usage = "ACME_JSON")]
+pub(crate) struct ImportCerts {
+    /// The file in which Traefik stores its certificates
+    #[arg(value_name = "ACME_JSON")]
+    pub file: String,
 }
 
 /// `route logs`
@@ -76,11 +91,14 @@ pub(crate) struct Renew {
 
 /// `route retry`
 #[derive(Debug, Args)]
-#[command(override_usage = "HOST")]
+#[command(override_usage = "[OPTIONS] [HOST...]")]
 pub(crate) struct Retry {
-    /// The host name of the certificate
+    /// Retry all failed orders
+    #[arg(short, long)]
+    pub all: bool,
+    /// The host names of the certificates
     #[arg(value_name = "HOST")]
-    pub host: String,
+    pub hosts: Vec<String>,
 }
 
 /// The proxy's settings. An empty value resets one.
@@ -92,9 +110,18 @@ pub(crate) struct ProxyFlags {
     /// Log the proxy's requests ("on", "off") (default on)
     #[arg(long, value_name = "string", value_parser = proxy::parse_on_by_default)]
     pub proxy_access_log: Option<bool>,
+    /// Header in which trusted fronts name the client's address (default X-Forwarded-For)
+    #[arg(long, value_name = "string")]
+    pub proxy_client_ip_header: Option<String>,
     /// Run the proxy only on nodes that meet these constraints (empty: on all nodes)
     #[arg(long, value_name = "list")]
     pub proxy_constraint: Vec<String>,
+    /// Secret with the certificate and key for hosts that have none (default self-signed)
+    #[arg(long, value_name = "string")]
+    pub proxy_fallback_cert: Option<String>,
+    /// URL path that every proxy answers with 200, for load balancers (empty: none)
+    #[arg(long, value_name = "string")]
+    pub proxy_health_path: Option<String>,
     /// Port of the proxy for HTTP (default 80)
     #[arg(long, value_name = "port", value_parser = proxy::parse_port)]
     pub proxy_http_port: Option<u32>,
@@ -107,6 +134,9 @@ pub(crate) struct ProxyFlags {
     /// Networks of load balancers that may send a PROXY protocol header, in CIDR format (empty: none)
     #[arg(long, value_name = "list")]
     pub proxy_protocol_from: Vec<String>,
+    /// Networks of CDNs and load balancers whose X-Forwarded-* headers are trusted, in CIDR format (empty: none)
+    #[arg(long, value_name = "list")]
+    pub proxy_trusted_from: Vec<String>,
     /// Path to the PEM-formatted root certificate of the ACME server's API
     #[arg(long, value_name = "pem-file")]
     pub acme_ca: Option<String>,
@@ -116,6 +146,12 @@ pub(crate) struct ProxyFlags {
     /// Directory URL of the ACME server (default Let's Encrypt)
     #[arg(long, value_name = "string")]
     pub acme_directory: Option<String>,
+    /// Validate names by DNS-01 with the provider in a secret, as SECRET or DOMAIN=SECRET (empty: none)
+    #[arg(long, value_name = "list")]
+    pub acme_dns: Vec<String>,
+    /// Secret with the key ID and HMAC key of an external account binding
+    #[arg(long, value_name = "string")]
+    pub acme_eab: Option<String>,
     /// Order certificates with this contact address, and accept the ACME server's terms of service
     #[arg(long, value_name = "string")]
     pub acme_email: Option<String>,

@@ -30,6 +30,7 @@ pub(crate) mod node;
 pub(crate) mod oci;
 mod prune;
 mod route;
+mod route_check;
 pub(crate) mod service;
 mod stack;
 mod status;

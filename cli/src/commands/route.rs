@@ -1,5 +1,7 @@
 //! `skep route …`: lists HTTP routes, replaces their keys, and shows their CA and the access log.
 
+mod import_certs;
+
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -7,7 +9,7 @@ use skep_common::human::duration;
 use skep_engine::swarm::routes::{KeyOutcome, ListedRoute, RenewKeys};
 
 use super::container::logs::parse_tail;
-use crate::args::route::{Command, List as ListFlags, Logs, Renew};
+use crate::args::route::{Command, List as ListFlags, Logs, Renew, Retry};
 use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::{self, List};
@@ -26,15 +28,35 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
             })?;
             output::print_line(pem.trim_end())?;
         }
+        Command::Check(args) => return super::route_check::check(node, &args),
+        Command::Import(args) => super::route_check::import(node, &args)?,
+        Command::ImportCerts(args) => return import_certs::run(node, &args.file),
         Command::Logs(args) => print_access_log(node, &args)?,
         Command::Ls(args) => list_routes(node, &args)?,
         Command::Renew(args) => return renew_keys(node, args),
-        Command::Retry(args) => {
-            context::block_on(async { Ok(node.engine().swarm().await?.retry_certificate(&args.host).await?) })?;
-            output::print_line(&args.host)?;
-        }
+        Command::Retry(args) => return retry_orders(node, args),
     }
     Ok(0)
+}
+
+fn retry_orders(node: &Node, args: Retry) -> Result<i32> {
+    ensure!(args.all == args.hosts.is_empty(), "name the hosts to retry, or use --all, but not both");
+    context::block_on(async {
+        let swarm = node.engine().swarm().await?;
+        let hosts = if args.all { swarm.hosts_with_failed_orders().await? } else { args.hosts };
+        let mut code = 0;
+        for host in hosts {
+            match swarm.retry_certificate(&host).await {
+                Ok(()) => output::print_line(&host)?,
+                Err(error) if error.kind() == skep_engine::ErrorKind::NotFound => {
+                    eprintln!("Error: {error}");
+                    code = 1;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(code)
+    })
 }
 
 fn renew_keys(node: &Node, args: Renew) -> Result<i32> {

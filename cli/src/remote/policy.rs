@@ -185,11 +185,13 @@ mod tests {
 
     #[test]
     fn every_flag_that_names_a_file_or_variable_uses_the_client_or_is_refused() {
-        let on_the_client = "config:file secret:file service:env service:env_add service:env_file service:security_opt \
+        let on_the_client = "config:file route:file secret:file service:env service:env_add service:env_file service:security_opt \
+            route:compose_file route:env_file route:traefik_dynamic route:traefik_static \
             service:security_opt_add service:security_opt_rm stack:apply stack:compose_file stack:env_file stack:out swarm:acme_ca";
         let not_local_or_refused = "service:config_add service:config_rm service:env_rm service:workdir \
             service:source service:destination service:device service:device_add service:device_rm service:mount_rm \
-            service:route service:route_add service:route_rm service:secret swarm:acme_directory backup:mount backup:url volume:url";
+            service:route service:route_add service:route_rm service:secret swarm:acme_directory \
+            swarm:proxy_health_path backup:mount backup:url volume:url";
         let reviewed: BTreeSet<String> =
             on_the_client.split(' ').chain(not_local_or_refused.split(' ')).map(str::to_owned).collect();
         let mut found = BTreeSet::new();

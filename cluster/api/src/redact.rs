@@ -15,9 +15,11 @@ hide_data! {
     BlobVersion { number created_at_ns }
     AssignedBlob { kind id version number name is_template }
     CreateBlobRequest { kind annotations template_driver }
+    ImportCertificateRequest { host }
     NetworkKey { number made_at_ns }
     ProxyEntry { key }
     RepositoryAccess { url }
+    TraefikConfig {}
     VolumeStep { action operation }
     UpdateBlobRequest { kind r#ref on_change annotations seen_version except_service_ids }
 }

@@ -7,9 +7,9 @@ use super::{Client, MESSAGE_BYTES_MAX};
 use crate::api::route_keys_client::RouteKeysClient;
 use crate::api::routes_client::RoutesClient;
 use crate::api::{
-    DeactivateAcmeAccountRequest, GetRouteCaRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest,
-    ListRoutesResponse, RetryCertificateRequest, RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse,
-    WaitForProxiesRequest,
+    DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest, ImportCertificateResponse,
+    ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest,
+    RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse, WaitForProxiesRequest,
 };
 use crate::error::Error;
 
@@ -25,6 +25,8 @@ calls! {
     rotate_route_ca(RotateRouteCaRequest) -> RouteKeyResponse;
     /// Deactivates the swarm's ACME account. The next order registers a new one.
     deactivate_acme_account(DeactivateAcmeAccountRequest) -> RouteKeyResponse;
+    /// Stores a certificate that another ACME client has obtained, unless the swarm has a better one.
+    import_certificate(ImportCertificateRequest) -> ImportCertificateResponse;
     /// Waits until the connected proxies have the stored certificates.
     wait_for_proxies(WaitForProxiesRequest) -> RouteKeyResponse;
 }

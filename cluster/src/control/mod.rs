@@ -19,6 +19,7 @@ mod networks;
 mod nodes;
 mod overview;
 mod ports;
+mod proxy_options;
 mod refs;
 mod release_driver;
 mod release_start;
@@ -32,6 +33,7 @@ mod spec;
 mod status;
 mod swarm;
 mod tokens;
+mod traefik;
 mod tunnels;
 mod updates;
 mod usage;
@@ -68,7 +70,7 @@ use crate::api::{
 use crate::ca::ExternalCaClient;
 use crate::env::AgentEnv;
 use crate::error::Error;
-use crate::executor::WebhookSender;
+use crate::executor::{DnsClient, WebhookSender};
 use crate::logs::{LogBroker, Parts};
 use crate::raft::RaftNode;
 use crate::routes::RouteResolver;
@@ -99,6 +101,8 @@ pub(crate) struct ControlService {
     volume_steps: Option<Arc<dyn StepTransport>>,
     /// Absent if the executor cannot send alerts.
     webhooks: Option<Arc<dyn WebhookSender>>,
+    /// Absent if the executor does not support DNS-01.
+    dns: Option<Arc<dyn DnsClient>>,
     logs: LogBroker,
     looks: UsageHub,
     timing: Timing,
@@ -132,6 +136,7 @@ impl ControlService {
             outside: None,
             volume_steps: None,
             webhooks: None,
+            dns: None,
             logs,
             looks: UsageHub::default(),
             timing,
@@ -322,3 +327,5 @@ mod linearizability_tests;
 mod routes_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod traefik_tests;

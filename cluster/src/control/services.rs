@@ -233,6 +233,7 @@ impl ControlService {
         }
         let mut service = Service { id: id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
         start_or_schedule_job(&mut service, None, false, now_ns);
+        super::proxy_options::check_task_secrets(view, &service.spec)?;
         let route_ports = self.check_routes(view, &service, peers)?;
 
         let mut cache = self.trial_addresses.as_ref().map(|cache| cache.lock().unwrap_or_else(PoisonError::into_inner));
@@ -260,6 +261,7 @@ impl ControlService {
         let refused = |error: Error| {
             if request.abort || request.rollback { rollback_error(stored, &error) } else { error }
         };
+        super::proxy_options::check_task_secrets(view, &updated.spec).map_err(refused)?;
         let route_ports = self.check_routes(view, &updated, peers).map_err(refused)?;
         let mut updated = if is_reached_as_before && route_ports == stored.route_ports() {
             updated

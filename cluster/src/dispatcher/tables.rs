@@ -375,8 +375,10 @@ impl Directory {
             return std::mem::take(proxy_nodes).into_iter().collect();
         };
         let (is_selected, mut affected) = (proxy_node_filter(spec), Vec::new());
-        for id in changed.cluster.then(|| view.nodes().keys()).into_iter().flatten().chain(&changed.nodes) {
-            let has_changed = match view.node(id).is_some_and(|node| node.supports_routes() && is_selected(node)) {
+        let is_capable = |node: &Node| node.supports_routes() && !node.ignores_proxy_options(view.proxy_options());
+        let all_nodes = self.proxy.has_new_settings(view, changed).then(|| view.nodes().keys());
+        for id in all_nodes.into_iter().flatten().chain(&changed.nodes) {
+            let has_changed = match view.node(id).is_some_and(|node| is_capable(node) && is_selected(node)) {
                 true => proxy_nodes.insert(id.clone()).is_none(),
                 false => proxy_nodes.remove(id).is_some(),
             };

@@ -440,7 +440,9 @@ impl ForwardFailure {
             || call.path.starts_with("/skep.v1.AlertControl/")
             || call.path.starts_with("/skep.v1.Routes/")
             || call.path.starts_with("/skep.v1.RouteKeys/")
+            || call.path.starts_with("/skep.v1.RouteSettings/")
             || call.path.starts_with("/skep.v1.StatusControl/")
+            || call.path.starts_with("/skep.v1.TraefikImport/")
     }
 
     fn into_status(self, why: Error) -> Status {
@@ -465,11 +467,13 @@ fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
         "/skep.v1.BackupControl/",
         "/skep.v1.ReleaseControl/",
         "/skep.v1.AlertControl/",
+        "/skep.v1.RouteSettings/",
     ];
     match services.iter().find_map(|service| path.strip_prefix(service)).unwrap_or_default() {
         "AcceptLoss" => has_unknown_fields::<api::AcceptLossRequest>(framed),
         "CreateAlertSilence" => has_unknown_fields::<api::CreateAlertSilenceRequest>(framed),
         "CreateAlertTarget" => has_unknown_fields::<api::CreateAlertTargetRequest>(framed),
+        "UpdateProxyOptions" => has_unknown_fields::<api::UpdateProxyOptionsRequest>(framed),
         "UpdateAlertKind" => has_unknown_fields::<api::UpdateAlertKindRequest>(framed),
         "UpdateAlertSettings" => has_unknown_fields::<api::AlertSettings>(framed),
         "RemoveSnapshots" => has_unknown_fields::<api::RemoveSnapshotsRequest>(framed),

@@ -329,7 +329,9 @@ impl SocketRouter {
             "/skep.v1.AlertControl/",
             "/skep.v1.Routes/",
             "/skep.v1.RouteKeys/",
+            "/skep.v1.RouteSettings/",
             "/skep.v1.StatusControl/",
+            "/skep.v1.TraefikImport/",
             "/skep.v1.Images/",
         ]
         .iter()

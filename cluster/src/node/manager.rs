@@ -29,7 +29,9 @@ use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
 use crate::api::release_control_server::ReleaseControlServer;
 use crate::api::route_keys_server::RouteKeysServer;
+use crate::api::route_settings_server::RouteSettingsServer;
 use crate::api::routes_server::RoutesServer;
+use crate::api::traefik_import_server::TraefikImportServer;
 use crate::api::volume_control_server::VolumeControlServer;
 use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, ExternalCaClient};
@@ -539,6 +541,7 @@ fn start_reconcilers(
         ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, given(), stop.clone())
             .with_external_ca(parts.outside.clone())
             .with_volume_steps(volume_steps)
+            .with_dns_client(parts.outside.machine.dns_client())
             .with_webhooks(parts.outside.machine.webhook_sender())
             .with_usage_watchers(dispatcher.usage_watchers());
     let images = Broker::new(store.clone(), given().clock).with_read_barrier(raft.clone());
@@ -558,7 +561,14 @@ fn start_reconcilers(
     let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), given());
     tasks.spawn(
         "certificate issuer",
-        crate::certificates::run(store.clone(), acme, Arc::new(dispatcher.clone()), given(), stop.clone()),
+        crate::certificates::run(
+            store.clone(),
+            acme,
+            parts.outside.machine.dns_client(),
+            Arc::new(dispatcher.clone()),
+            given(),
+            stop.clone(),
+        ),
     );
     tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), parts.timing, given().clock, stop.clone()));
     tasks.spawn_finite("schema upgrade", {
@@ -587,10 +597,12 @@ fn start_reconcilers(
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RoutesServer::new(control.clone()))
         .add_service(RouteKeysServer::new(route_keys))
+        .add_service(RouteSettingsServer::new(control.clone()))
         .add_service(AlertControlServer::new(control.clone()))
         .add_service(BackupControlServer::new(control.clone()))
         .add_service(ReleaseControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(control.status_server(problems))
+        .add_service(TraefikImportServer::new(control.clone()))
         .add_service(VolumeControlServer::new(control))
         .add_service(DispatcherServer::new(dispatcher).max_decoding_message_size(8 << 20))
         .add_service(LogBrokerServer::new(logs).max_decoding_message_size(8 << 20))

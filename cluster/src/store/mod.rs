@@ -9,6 +9,7 @@ mod events;
 mod groups;
 mod memory;
 mod names;
+mod proxy_options;
 mod queries;
 mod reader;
 mod records;

@@ -48,6 +48,9 @@ record_bodies! {
     AlertSettings "alert-settings",
     ProxyOptions "proxy-options",
     TraefikConfig "traefik-config",
+    SpareCertificates "spare-certificates",
+    BoundAccount "bound-account",
+    DnsChallenge "dns-challenge",
 }
 
 fn record_id<T: RecordBody>(key: &str) -> String {

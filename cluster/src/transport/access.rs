@@ -67,6 +67,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             "GetCluster" | "GetUnlockKey" | "GetNode" | "GetService" | "GetTask" | "GetNetwork" | "GetBlob",
         )
         | ("AlertControl", "GetAlertConfig")
+        | ("RouteSettings", "GetProxyOptions")
         | ("Routes", "ListRoutes")
         | ("ReleaseControl", "GetRelease" | "ListReleases" | "ListExternalVolumes")
         | ("StatusControl", "GetStatus")
@@ -87,11 +88,13 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         | ("BackupControl", "ListCatalog" | "StartRestore" | "StartCheck" | "StartVerification")
         | ("BackupControl", "DescribeOperation" | "RemoveSnapshots" | "ResumeBackups" | "AcceptLoss")
         | ("ReleaseControl", "StartRelease" | "RemoveReleases" | "CheckServices")
+        | ("RouteSettings", "UpdateProxyOptions")
         | ("AlertControl", "CreateAlertTarget" | "RemoveAlertTarget" | "ResumeAlertTarget" | "TestAlertTarget")
         | ("AlertControl", "CreateAlertSilence" | "RemoveAlertSilence" | "UpdateAlertSettings" | "UpdateAlertKind")
+        | ("TraefikImport", "GetRouteContext" | "SetTraefikConfig")
         | ("Routes", "GetRouteCa" | "RetryCertificate")
         | ("RouteKeys", "ListRouteKeys" | "RenewRouteKey" | "RevokeRouteKey" | "WaitForProxies")
-        | ("RouteKeys", "RotateRouteCa" | "DeactivateAcmeAccount") => {
+        | ("RouteKeys", "RotateRouteCa" | "ImportCertificate" | "DeactivateAcmeAccount") => {
             (Access::Manager, HandledBy::Leader, Failover::Nobody)
         }
         _ => return None,

@@ -144,6 +144,7 @@ fn select(
         _ => tables.router.select(lookup)?,
     };
     let route = &selected.route;
+    tables.router.check_final_dots(lookup, host.header.as_bytes(), route)?;
     let has_same_route = |path| tables.router.leads_to(Lookup { path, ..lookup }, route);
     // The client's spelling is kept where it is safe: S3 keys contain `//`, and signatures cover the exact path.
     if path != original && (route.inspects_path() || !is_plain(original) || !has_same_route(original)) {

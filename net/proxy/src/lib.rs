@@ -1,7 +1,7 @@
 //! The HTTP proxy: terminates TLS, selects a route, and forwards the request to a task.
 //!
 //! ```text
-//! server → proxy_protocol → tls → client_stream → handler: request → router → middleware → forward → pool
+//! server → proxy_protocol → tls → client_stream → http1, http2 → handler: request → router → middleware → forward → pool
 //! ```
 //!
 //! **Invariant:** a configuration change swaps tables. It closes no listener and no client connection.
@@ -9,14 +9,20 @@
 mod access_log;
 mod body;
 mod client_stream;
+mod condition;
 mod configuration;
 mod connection;
 mod exchange;
 mod forward;
+mod front;
 mod guard;
 mod handler;
 mod headers;
+mod http1;
+mod http2;
+mod incoming;
 mod index;
+mod interim;
 mod limits;
 pub mod metrics;
 mod middleware;
@@ -27,11 +33,14 @@ pub mod process;
 mod proxy_protocol;
 mod refusal;
 mod request;
+mod request_body;
 mod route;
 mod router;
+mod scan;
+mod scheme;
 mod server;
 mod state;
-mod stream_timeout;
+mod task_tls;
 mod tls;
 mod tunnel;
 mod upstream;

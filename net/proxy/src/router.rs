@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_routes::{PathMatch, normalize_path};
+use skep_routes::{HostMatch, PathMatch, normalize_path};
 
 use crate::Scheme;
 use crate::guard::Difference;
@@ -64,6 +64,34 @@ impl Router {
         let candidates = self.routes.candidates(lookup.host, lookup.path);
         let served = candidates.filter(|route| route.serves(lookup.scheme) && route.matches(lookup));
         served.max_by_key(|route| (route.precedence, route.may_refuse()))
+    }
+
+    /// Traefik reads `/a/.` as `/a` rather than `/a/`, and compares a pattern with a host's final dots. Refuses the request if
+    /// that would select a stricter router than `route`.
+    pub(crate) fn check_final_dots(
+        &self,
+        lookup: Lookup<'_>,
+        host_header: &[u8],
+        route: &CompiledRoute,
+    ) -> Result<(), Refusal> {
+        let dots = host_header.iter().skip(lookup.host.len()).take_while(|byte| **byte == b'.').count();
+        let path = lookup.path.strip_suffix('/').filter(|it| !it.is_empty() && !lookup.head.uri.path().ends_with('/'));
+        if (dots == 0 && path.is_none()) || route.matcher.priority.is_none() {
+            return Ok(());
+        }
+        let lookup = Lookup { path: path.unwrap_or(lookup.path), ..lookup };
+        let dotted = [lookup.host, &".".repeat(dots)].concat();
+        let served = self.routes.candidates(lookup.host, lookup.path).filter(|other| other.serves(lookup.scheme));
+        let matching = served.filter(|other| match other.matcher.host {
+            HostMatch::Any | HostMatch::Regex(_) => other.matches(Lookup { host: &dotted, ..lookup }),
+            _ => dots <= 1 && other.matches(lookup),
+        });
+        match matching.max_by_key(|other| (other.precedence, other.may_refuse())) {
+            Some(other) if route.steps.is_ok() && !route.covers(other) => {
+                Err(Refusal(http::StatusCode::BAD_REQUEST, "The final dot of the host or path is ambiguous.\n"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether exactly this spelling of the path has this route.

@@ -4,13 +4,18 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic))]
 
+mod certificates;
+mod condition;
 pub mod config;
 mod conflicts;
 mod declaration;
+mod difference;
 mod error;
+mod front;
 pub mod htpasswd;
 mod link;
 mod matcher;
+mod options;
 mod path;
 mod protection;
 mod resolve;
@@ -18,15 +23,23 @@ mod route;
 mod spec;
 mod traefik;
 mod values;
+mod wire;
 
+pub use condition::{Condition, RequestTest, ValueMatch};
 pub use declaration::{Declaration, ServiceInput};
+pub use difference::{Difference, Severity};
 pub use error::Error;
+pub use front::FrontSettings;
 pub use matcher::Precedence;
+pub use options::{
+    AllowList, BUFFERED_BODY_BYTES, Compression, ErrorPages, IpStrategy, PageServer, RequestSource, TaskTls,
+};
 pub use path::normalize_path;
 pub use protection::Protection;
-pub use resolve::{Conflict, PortUse, Problem, Resolved, resolve};
+pub use resolve::{Conflict, Context, PortUse, Problem, Resolved, resolve, resolve_with};
 pub use route::*;
 pub use spec::{RouteSpec, route_name};
+pub use traefik::{FILE_PROVIDER, TraefikConfig};
 pub use values::compile_regex;
 
 #[cfg(test)]

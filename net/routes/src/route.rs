@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::options::{AllowList, Compression, ErrorPages, RequestSource, TaskTls};
+
 /// One route of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -24,6 +26,9 @@ pub struct Route {
     pub sticky: Option<StickyCookie>,
     /// Seconds for which a request or a WebSocket may transfer nothing; `None` for the proxy's default.
     pub idle_timeout_seconds: Option<u32>,
+    /// A task receives its own address as `Host`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub task_as_host: bool,
     /// Why it cannot be served. Its requests get 503, so that a less specific route does not serve them unprotected.
     pub error: Option<String>,
 }
@@ -40,6 +45,9 @@ pub struct Matcher {
     pub schemes: Schemes,
     /// On the client's address; empty for all.
     pub clients: Vec<IpNet>,
+    /// On anything else.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<crate::Condition>,
     /// Traefik's priority; `None` for skep's own routes.
     pub priority: Option<i64>,
 }
@@ -110,6 +118,9 @@ pub struct Target {
     pub port: u16,
     /// What they speak there.
     pub protocol: Protocol,
+    /// They speak it over TLS. gRPC calls then use HTTP/2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TaskTls>,
 }
 
 /// The protocol between the proxy and a task.
@@ -165,6 +176,49 @@ pub enum Middleware {
     Cors(Cors),
     /// Compresses text with gzip.
     Compress,
+    /// Compresses the selected responses with gzip.
+    CompressWith(Compression),
+    /// As `Allow`, with another address or status.
+    AllowList(AllowList),
+    /// Answers 500 to a request for another host.
+    AllowedHosts {
+        /// As clients write them, with any port.
+        hosts: Vec<String>,
+        /// The first of these headers that a request has is checked instead of `Host`.
+        headers: Vec<String>,
+    },
+    /// As `RateLimit`, with a bucket for each source.
+    RateLimitBy {
+        /// The rate.
+        limit: RateLimit,
+        /// Which requests share a bucket.
+        source: RequestSource,
+    },
+    /// Answers 429 while too many requests are in progress.
+    InFlight {
+        /// The limit for each source, on each node.
+        requests: u32,
+        /// Which requests count together.
+        source: RequestSource,
+    },
+    /// Receives the request's body before the task does, which then gets its length.
+    Buffer {
+        /// A larger response is replaced with 500.
+        max_response_bytes: Option<u64>,
+    },
+    /// Replaces error responses.
+    ErrorPages(ErrorPages),
+    /// As `StripPrefix`, with regular expressions.
+    StripPrefixRegex(Vec<String>),
+    /// Sets response headers over HTTPS only.
+    HttpsHeaders {
+        /// Their names and values.
+        response: Vec<(String, String)>,
+        /// A request with one of these headers counts as HTTPS too.
+        indicators: Vec<(String, String)>,
+    },
+    /// Derives a missing `Content-Type` from the response's body.
+    DetectContentType,
 }
 
 /// A token bucket for each client address, on each node.
@@ -207,6 +261,33 @@ pub struct ForwardAuth {
     pub request_headers: Vec<String>,
     /// The server's headers that replace the client's in the request to the task.
     pub response_headers: Vec<String>,
+    /// So do those whose name, spelled as `X-Auth-User`, matches this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub response_headers_regex: Option<String>,
+    /// The names of the server's cookies that are added to the task's response.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub response_cookies: Vec<String>,
+    /// The server receives a trusted front's `X-Forwarded-*` headers, except for the method and the URI.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub trust_front: bool,
+    /// The server is requested with the client's method instead of GET.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub preserve_method: bool,
+    /// An external server's relative `Location` is resolved against `url`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub resolve_location: bool,
+    /// The server receives the request's body, and a larger one gets 401.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_body_bytes: Option<u64>,
+    /// A larger response of the server counts as 401.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_response_bytes: Option<u64>,
+    /// The server's 401 becomes a redirect to this URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sign_in_url: Option<String>,
+    /// How an `https` server is verified; `None` for the node's root certificates.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TaskTls>,
 }
 
 /// The location of a redirect.
@@ -248,6 +329,9 @@ pub struct Headers {
 pub struct Cors {
     /// The origins that `Access-Control-Allow-Origin` may name, or `*`.
     pub origins: Vec<String>,
+    /// It may also name the origins in which one of these regular expressions is found.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub origin_regexes: Vec<String>,
     /// The other headers of the response to a preflight request.
     pub preflight: Vec<(String, String)>,
     /// The other headers of all other responses.

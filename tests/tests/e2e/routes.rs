@@ -2,10 +2,17 @@
 
 mod access;
 mod acme;
+mod acme_lag;
 mod availability;
 mod certificates;
+mod differential;
+mod dns01;
 mod fixture;
+mod fronts;
+mod import_certs;
+mod migration;
 mod process;
 mod protocols;
 mod stacks;
 mod stolen_node;
+mod task_tls;

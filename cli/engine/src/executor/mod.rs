@@ -6,6 +6,7 @@
 
 mod acme;
 mod controller;
+mod dns;
 mod health;
 mod hooks;
 mod image_gc;
@@ -92,6 +93,7 @@ pub(crate) struct NodeExecutor {
     volumes: Arc<volumes::NodeVolumes>,
     health: tokio::sync::Mutex<health::HealthSampler>,
     acme: Arc<dyn AcmeClient>,
+    dns: Arc<dns::Client>,
     webhooks: Arc<webhook::Sender>,
 }
 
@@ -253,6 +255,7 @@ impl NodeExecutor {
             health: tokio::sync::Mutex::default(),
             upgrader: None,
             engine: None,
+            dns: Arc::new(dns::Client::new(certificate_bundle.clone())),
             webhooks: Arc::new(webhook::Sender::new(certificate_bundle.clone())),
             acme: acme::client(&Environment { certificate_bundle, ..Environment::default() }),
         })
@@ -542,6 +545,10 @@ impl Executor for NodeExecutor {
 
     fn webhook_sender(&self) -> Option<Arc<dyn skep_cluster::executor::WebhookSender>> {
         Some(self.webhooks.clone())
+    }
+
+    fn dns_client(&self) -> Option<Arc<dyn skep_cluster::executor::DnsClient>> {
+        Some(self.dns.clone())
     }
 
     fn acme_client(&self) -> Option<Arc<dyn AcmeClient>> {

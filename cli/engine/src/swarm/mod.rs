@@ -11,6 +11,7 @@ mod lock;
 mod log;
 pub mod metrics;
 pub mod overview;
+pub mod proxy_options;
 pub mod quorum;
 pub mod root;
 pub mod routes;
@@ -152,6 +153,18 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if another client changed it meanwhile.
     pub async fn change(&self, change: SwarmChange) -> Result<Option<String>> {
+        self.change_with_proxy_options(change, None).await
+    }
+
+    /// As [`Self::change`], and changes the proxy's options in the same transaction.
+    ///
+    /// # Errors
+    /// As for [`Self::change`]; [`crate::ErrorKind::Conflict`] if a node or a secret's other uses prevent an option.
+    pub async fn change_with_proxy_options(
+        &self,
+        change: SwarmChange,
+        options: Option<api::ProxyOptionsChange>,
+    ) -> Result<Option<String>> {
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         let set = |field: &mut i64, value: Option<i64>| *field = value.unwrap_or(*field);
@@ -175,7 +188,14 @@ impl Swarm {
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
         let is_locked = spec.autolock;
-        let changed = self.update_cluster_spec(&cluster, spec, CredentialRotation::Nothing).await?;
+        let changed = if options.is_some() {
+            let version = cluster.meta.unwrap_or_default().version;
+            let cluster = Some(UpdateClusterRequest { version, spec: Some(spec), ..UpdateClusterRequest::default() });
+            let request = api::UpdateProxyOptionsRequest { change: options, cluster };
+            self.client().update_proxy_options(request).await?.cluster.unwrap_or_default()
+        } else {
+            self.update_cluster_spec(&cluster, spec, CredentialRotation::Nothing).await?
+        };
         if was_locked == is_locked {
             return Ok(None);
         }

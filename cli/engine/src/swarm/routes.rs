@@ -1,6 +1,8 @@
 //! The swarm's HTTP routes and their certificates: `route ls`, `route ca` and `route retry`.
 
+mod import_certificates;
 mod keys;
+pub mod traefik;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,6 +11,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use skep_cluster::api::{ReleaseFailureKind, RouteStatus};
 
+pub use self::import_certificates::{ACME_JSON_BYTES_MAX, CertificateOutcome};
 pub use self::keys::{KeyOutcome, RenewKeys};
 use crate::ErrorKind;
 use crate::client::Swarm;

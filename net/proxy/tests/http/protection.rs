@@ -45,6 +45,19 @@ pub(crate) async fn assert_statuses(proxy: &Fixture, expected: &str, case: &str)
 }
 
 #[tokio::test]
+async fn a_final_dot_does_not_avoid_the_router_that_traefik_selects() {
+    for (open, expected) in [
+        ("PathPrefix(`/open/`)", "/open/=200 /open=401 /open/.=400 /open/a/%2e%2e=400 /open/a/.=200 ./open/=200"),
+        (r"HostRegexp(`^a\.test$`)", "/=200 ./=400 .:80/=400"),
+        (r"HostRegexp(`^a\.test\.?$`)", "/=200 ./=200"),
+        ("Host(`a.test`)", "/=200 /.=200 ./=200 ../=400"),
+    ] {
+        let routes = routers(&["web;password;1;PathPrefix(`/`)", &format!("web;;2;{open}")]);
+        assert_statuses(&Fixture::new(routes).await, expected, open).await;
+    }
+}
+
+#[tokio::test]
 async fn the_spelling_of_a_protected_route_does_not_matter() {
     for (rule, expected) in [
         ("PathPrefix(`/Admin`)", "/Admin=401 /admin=400 /ADMIN/x=400 /x/..;/admin=400 /Other=200"),

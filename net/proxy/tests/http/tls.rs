@@ -56,7 +56,7 @@ async fn the_certificate_is_chosen_by_name_and_survives_an_invalid_update() {
     for (host, certificate) in [("a.b.test", &exact), ("c.b.test", &wildcard), ("127.0.0.1", &address)] {
         connect(&proxy, host, "http/1.1", certificate).await.unwrap();
     }
-    check(&connect(&proxy, "other.test", "h2", &exact).await.unwrap_err().to_string(), &["alert"]);
+    check(&connect(&proxy, "other.test", "h2", &exact).await.unwrap_err().to_string(), &["invalid peer certificate"]);
 }
 
 #[tokio::test]

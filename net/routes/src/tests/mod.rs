@@ -1,10 +1,12 @@
 //! Tests through the crate's public interface, and their helpers.
 
 mod htpasswd;
+mod middlewares;
 mod properties;
 mod resolve;
 mod spec;
 mod traefik;
+mod traefik_config;
 
 use std::collections::BTreeMap;
 

@@ -42,7 +42,7 @@ fn all_clients(site: &Site<'_>, nodes: &[Node]) -> Vec<Command> {
 }
 
 /// Runs the clients repeatedly during `work`, and returns their failed runs.
-fn failures_during(clients: impl IntoIterator<Item = Command>, work: impl FnOnce()) -> Vec<String> {
+pub(super) fn failures_during(clients: impl IntoIterator<Item = Command>, work: impl FnOnce()) -> Vec<String> {
     thread::scope(|scope| {
         // Dropping these stops the clients, also if `work` panics.
         let mut stoppers = Vec::new();

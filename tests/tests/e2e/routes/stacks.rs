@@ -90,7 +90,8 @@ fn a_route_is_never_served_without_its_middleware() {
     site.wait(one, "https://early.web.internal/", 200);
 
     site.run("swarm update --proxy-labels traefik");
-    skep(one, &format!("service create -d {} whoami", unsupported("late"))).fails_saying(1, &["digestauth"]);
+    let late = skep(one, &format!("service create -d {} whoami", unsupported("late")));
+    assert!(late.code == 0 && late.stderr.contains("digestauth"), "{late}");
     // Another service may still define this one's middleware.
     site.create("waiting", &router("waiting"));
     for (name, reason) in [("early", "digestauth"), ("waiting", "waiting-guard")] {
