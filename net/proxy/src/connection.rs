@@ -95,11 +95,12 @@ impl Connection {
         self.extend_deadline(deadline);
     }
 
-    pub(crate) fn end_request(&self, now: Instant) {
+    pub(crate) fn end_request(&self, now: Instant, is_from_front: bool) {
         let mut activity = lock(&self.activity);
         activity.requests -= 1;
         if activity.requests == 0 {
-            activity.deadline = now + self.state.limits.keep_alive;
+            let limits = &self.state.limits;
+            activity.deadline = now + if is_from_front { limits.front_keep_alive } else { limits.keep_alive };
         }
     }
 }

@@ -101,7 +101,7 @@ impl Drop for Exchange {
     fn drop(&mut self) {
         let (now, state, progress) = (Instant::now(), &self.connection.state, self.progress());
         let duration = now - self.started;
-        self.connection.end_request(now);
+        self.connection.end_request(now, self.origin.is_trusted);
         let mut metrics = lock(self.route.as_ref().map_or(&state.unrouted, |route| &route.metrics));
         metrics.record(progress.status, duration, progress.received, progress.sent);
         let Some((method, host, uri)) = &self.logged else { return };

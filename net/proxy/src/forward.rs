@@ -8,9 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{
-    AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, SET_COOKIE, TE, TRANSFER_ENCODING, UPGRADE,
-};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, EXPECT, HOST, SET_COOKIE, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body;
 use skep_routes::{Protocol, StickyCookie};
@@ -24,7 +22,8 @@ use crate::refusal::Refusal;
 use crate::request::path_and_query;
 use crate::request_body::UploadHold;
 use crate::route::TaskAsHost;
-use crate::upstream::Destination;
+use crate::task_tls::is_protocol_refused;
+use crate::upstream::{Destination, is_grpc};
 use crate::{Scheme, headers};
 
 /// How often tasks may process one request. It may be what crashes the tasks.
@@ -84,8 +83,11 @@ pub(crate) async fn forward(
                 Ok(lease) => lease,
                 Err(error) => {
                     exchange.progress().error = Some(format!("cannot connect to {}: {error}", backend.id));
-                    backend.record_failure(&error);
-                    upstream.suspect_outage();
+                    // The client's `Content-Type` selects the protocol, and must not move other clients off their task.
+                    if !is_protocol_refused(&error) {
+                        backend.record_failure(&error);
+                        upstream.suspect_outage();
+                    }
                     tried.push(backend);
                     continue;
                 }
@@ -138,10 +140,6 @@ fn expect_continue(request: &mut Request<RequestBody>) -> Option<UploadHold> {
     let hold = request.body_mut().hold()?;
     request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
     Some(hold)
-}
-
-fn is_grpc(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// The header is not passed on, so the client could not decode such a body.

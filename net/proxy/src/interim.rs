@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Waker};
 
 use http::header::{CONTENT_LENGTH, EXPECT};
-use http::{HeaderMap, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderName, Request, Response, StatusCode, Version};
 
 use crate::exchange::Exchange;
 use crate::incoming::Incoming;
@@ -19,6 +19,8 @@ const MAX_RESPONSES: usize = 1000;
 const MAX_HEADER_BYTES: usize = 64 << 10;
 /// Counted for each header, as HTTP/2 does.
 const HEADER_OVERHEAD: usize = 32;
+/// These show that the peer is a proxy, whether or not it is trusted.
+static PROXY_HEADERS: [HeaderName; 3] = [headers::X_FORWARDED_FOR, headers::X_FORWARDED_PROTO, headers::X_REAL_IP];
 
 #[derive(Default)]
 struct Queue {
@@ -55,7 +57,11 @@ impl InterimReceiver {
             {
                 request.body_mut().expectation = Some(sender.clone());
             }
-            request.extensions_mut().insert(sender);
+            // nginx before 1.29 takes a 102 or 103 for the final response, and the final one for its body.
+            let is_proxied = || PROXY_HEADERS.iter().any(|name| request.headers().contains_key(name));
+            if request.version() == Version::HTTP_2 || !is_proxied() {
+                request.extensions_mut().insert(sender);
+            }
         }
         Self(queue)
     }
@@ -99,7 +105,7 @@ impl InterimSender {
 #[derive(Clone)]
 pub(crate) struct InterimRelay {
     pub exchange: Weak<Exchange>,
-    /// `None` for the proxy's own requests, such as forward authentication.
+    /// `None` for a client that gets none, and for the proxy's own requests, such as forward authentication.
     pub client: Option<InterimSender>,
     pub upload_hold: Option<UploadHold>,
 }

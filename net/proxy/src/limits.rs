@@ -20,6 +20,8 @@ pub struct Limits {
     pub first_request: Duration,
     /// From a response to the next complete request header.
     pub keep_alive: Duration,
+    /// The same for a trusted front. It exceeds the fronts' own timeouts, so that no request crosses the close.
+    pub front_keep_alive: Duration,
     /// How long a request may transfer nothing, unless its route says otherwise.
     pub request_idle: Duration,
     /// The same for a WebSocket.
@@ -30,6 +32,8 @@ pub struct Limits {
     pub removed_route_hold: Duration,
     /// Bytes of one buffered body.
     pub buffered_body: usize,
+    /// Bytes of the buffered bodies of all routes to one service.
+    pub buffered_per_service: usize,
     /// Bytes of all buffered bodies.
     pub buffered_total: usize,
     /// The time in which a client has to send each 64 KiB of a buffered body.
@@ -52,11 +56,13 @@ impl Limits {
             requests_per_service: connections / 2,
             first_request: Duration::from_secs(30),
             keep_alive: Duration::from_secs(180),
+            front_keep_alive: Duration::from_secs(16 * 60),
             request_idle: Duration::from_secs(300),
             tunnel_idle: Duration::from_secs(3600),
             task_wait: Duration::from_secs(10),
             removed_route_hold: Duration::from_secs(30),
             buffered_body: skep_routes::BUFFERED_BODY_BYTES,
+            buffered_per_service: 128 << 20,
             buffered_total: 256 << 20,
             buffer_progress: Duration::from_secs(30),
         }

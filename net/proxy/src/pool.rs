@@ -25,7 +25,7 @@ use crate::incoming::Incoming;
 use crate::interim::InterimRelay;
 use crate::limits::BUFFER_BYTES;
 use crate::lock;
-use crate::task_tls::TaskConnector;
+use crate::task_tls::{TaskConnector, is_protocol_refused};
 
 /// Allows for two lost SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -210,7 +210,12 @@ impl Backend {
 
     /// Opens a connection, and closes it without a request.
     pub(crate) async fn probe(self: Arc<Self>, dialer: &Dialer) -> io::Result<()> {
-        tokio::time::timeout(CONNECT_TIMEOUT, self.dial(Kind::Short, dialer)).await?.map(drop)
+        let dial = |kind| tokio::time::timeout(CONNECT_TIMEOUT, self.dial(kind, dialer));
+        match dial(Kind::Short).await? {
+            // Some gRPC servers speak HTTP/2 only.
+            Err(error) if is_protocol_refused(&error) => dial(Kind::Http2).await?.map(drop),
+            result => result.map(drop),
+        }
     }
 
     async fn dial(&self, kind: Kind, dialer: &Dialer) -> io::Result<Sender> {

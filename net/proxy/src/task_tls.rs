@@ -9,7 +9,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{AlertDescription, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skep_routes::TaskTls;
@@ -51,6 +51,12 @@ impl TaskConnector {
         let connector = if is_http2 { &self.http2 } else { &self.http1 };
         connector.connect(self.name.clone(), stream).await.map(TaskStream)
     }
+}
+
+/// Whether the server runs, but does not speak the offered version of HTTP.
+pub(crate) fn is_protocol_refused(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>());
+    matches!(cause, Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
 /// Ends normally even without TLS's `close_notify`, which Python's servers, among others, never send. HTTP still detects a cut

@@ -1,9 +1,9 @@
 //! Holds whole bodies in memory.
 //!
-//! **Invariant:** memory counts against the proxy's limit from before its allocation until its last byte has been sent on.
+//! **Invariant:** memory counts against the limits from before its allocation until its last byte has been sent on.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, EXPECT};
@@ -16,6 +16,7 @@ use super::Call;
 use super::read_ahead::ReadAhead;
 use crate::body::{RequestBody, ResponseBody};
 use crate::exchange::Exchange;
+use crate::lock;
 use crate::refusal::Refusal;
 use crate::upstream::is_grpc;
 
@@ -31,33 +32,52 @@ pub(super) const RESPONSE_TOO_LARGE: Refusal =
 
 /// The bytes that all buffers of a proxy have reserved.
 #[derive(Clone, Default)]
-pub(crate) struct BufferMemory(Arc<AtomicUsize>);
+pub(crate) struct BufferMemory(Arc<Mutex<Usage>>);
+
+#[derive(Default)]
+struct Usage {
+    total: usize,
+    /// By service ID rather than by route, since a service can have many routes, and each update replaces them.
+    services: HashMap<String, usize>,
+}
 
 struct Buffer {
     data: Vec<u8>,
     reserved: usize,
     memory: BufferMemory,
     body_limit: usize,
+    /// Empty for a route without a target.
+    service: String,
+    service_limit: usize,
     memory_limit: usize,
 }
 
 impl Buffer {
     fn new(exchange: &Exchange, limit: u64) -> Self {
         let state = &exchange.connection.state;
+        let target = exchange.route.as_ref().and_then(|route| route.target.as_ref());
         Self {
             data: Vec::new(),
             reserved: 0,
             memory: state.buffers.clone(),
             body_limit: limit.min(state.limits.buffered_body as u64) as usize,
+            service: target.map(|(id, _)| id.clone()).unwrap_or_default(),
+            service_limit: state.limits.buffered_per_service,
             memory_limit: state.limits.buffered_total,
         }
     }
 
-    /// Fails if all buffers together would then exceed `ceiling`.
-    fn grow(&mut self, capacity: usize, ceiling: usize) -> Result<(), Refusal> {
+    /// Fails if the service's or the proxy's buffers would then exceed their limit, divided by `divisor`.
+    fn grow(&mut self, capacity: usize, divisor: usize) -> Result<(), Refusal> {
         let added = capacity - self.reserved;
-        let reserve = |used: usize| used.checked_add(added).filter(|used| *used <= ceiling);
-        self.memory.0.fetch_update(Relaxed, Relaxed, reserve).map_err(|_| NO_MEMORY)?;
+        let mut usage = lock(&self.memory.0);
+        let of_service = usage.services.get(&self.service).unwrap_or(&0) + added;
+        if of_service > self.service_limit / divisor || usage.total + added > self.memory_limit / divisor {
+            return Err(NO_MEMORY);
+        }
+        usage.total += added;
+        usage.services.insert(self.service.clone(), of_service);
+        drop(usage);
         self.reserved = capacity;
         self.data.try_reserve_exact(capacity - self.data.len()).map_err(|_| NO_MEMORY)
     }
@@ -68,7 +88,7 @@ impl Buffer {
             return Err(too_large);
         }
         if length > self.reserved {
-            self.grow(length.max(self.reserved + self.reserved / 4).min(self.body_limit), self.memory_limit)?;
+            self.grow(length.max(self.reserved + self.reserved / 4).min(self.body_limit), 1)?;
         }
         self.data.extend_from_slice(data);
         Ok(())
@@ -83,7 +103,13 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        self.memory.0.fetch_sub(self.reserved, Relaxed);
+        let mut usage = lock(&self.memory.0);
+        usage.total -= self.reserved;
+        if let Some((service, bytes)) = usage.services.remove_entry(&self.service)
+            && bytes > self.reserved
+        {
+            usage.services.insert(service, bytes - self.reserved);
+        }
     }
 }
 
@@ -96,7 +122,7 @@ pub(super) async fn buffer_request(call: &mut Call<'_>) -> Result<(), Refusal> {
     let mut buffer = Buffer::new(call.exchange, u64::MAX);
     // Announcing a length costs a client nothing, so half of the memory stays for the bodies that cannot be streamed.
     if let Some(length) = call.body.size_hint().exact()
-        && (length > buffer.body_limit as u64 || buffer.grow(length as usize, buffer.memory_limit / 2).is_err())
+        && (length > buffer.body_limit as u64 || buffer.grow(length as usize, 2).is_err())
     {
         return Ok(());
     }

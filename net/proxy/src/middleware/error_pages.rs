@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{ALLOW, RETRY_AFTER, VARY, WWW_AUTHENTICATE};
 use http::{HeaderMap, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
@@ -64,10 +64,15 @@ impl ErrorPages {
         drop(progress);
         let Ok(mut page) = page else { return response };
         // These belong to the status. A browser asks for no password without the first.
-        for name in [WWW_AUTHENTICATE, RETRY_AFTER, ALLOW] {
+        for name in [WWW_AUTHENTICATE, RETRY_AFTER, ALLOW, VARY] {
             for value in response.headers().get_all(&name) {
                 page.headers_mut().append(&name, value.clone());
             }
+        }
+        // A static page's own lifetime would make a CDN serve the error after it has ended, or to other users.
+        remove_where(page.headers_mut(), |name| controls_caching(name) || matches!(name, "etag" | "last-modified"));
+        for (name, value) in response.headers().iter().filter(|(name, _)| controls_caching(name.as_str())) {
+            page.headers_mut().append(name, value.clone());
         }
         page
     }
@@ -93,6 +98,7 @@ impl ErrorPages {
             return Err("its service has switched protocols".into());
         }
         *page.status_mut() = status;
+        page.extensions_mut().remove::<hyper::ext::ReasonPhrase>();
         Ok(page)
     }
 
@@ -104,4 +110,9 @@ impl ErrorPages {
         let is_listed = |names: &Vec<String>| names.iter().any(|other| other.eq_ignore_ascii_case(name));
         name == "host" || is_forwarding_header(name) || self.options.request_headers.as_ref().is_none_or(is_listed)
     }
+}
+
+/// Includes the headers for CDNs only, such as `CDN-Cache-Control` (RFC 9213).
+fn controls_caching(name: &str) -> bool {
+    name.ends_with("cache-control") || matches!(name, "expires" | "surrogate-control")
 }

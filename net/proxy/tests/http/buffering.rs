@@ -68,3 +68,23 @@ async fn the_client_gets_no_part_of_a_response_above_the_limit() {
         check(&proxy.answered_by("web", "", &format!("200 OK\r\n{rest}")).await, &expected);
     }
 }
+
+#[tokio::test]
+async fn one_service_leaves_buffers_for_the_others() {
+    let buffered = |host, service| skep_routes::Route {
+        target: target(service),
+        ..route(host, [skep_routes::Middleware::Buffer { max_response_bytes: None }])
+    };
+    let routes = [buffered("a.test", "web"), buffered("b.test", "web"), buffered("c.test", "other")];
+    let limits = Limits { buffered_per_service: 100, buffered_total: 200, ..Limits::default() };
+    let proxy = Fixture::with_limits(routes, limits).await;
+    proxy.set_tasks("other", &[echo("other").await]);
+    let mut holder = proxy.open(format!("{POST}Content-Length: 50\r\nExpect: 100-continue\r\n\r\n")).await;
+    check(&read_head(&mut holder).await, &["100 Continue"]);
+    for (host, status) in [("a.test", " 503 "), ("b.test", " 503 "), ("c.test", "200 OK")] {
+        check(&proxy.send(chunked(100).replace("a.test", host)).await, &[status]);
+    }
+    write(&mut holder, "x".repeat(50)).await;
+    check(&read_to_end(&mut holder).await, &["200 OK"]);
+    check(&proxy.send(chunked(100)).await, &["200 OK"]);
+}

@@ -37,3 +37,17 @@ async fn without_the_page_the_client_gets_the_original_error() {
         check(&proxy.answered_by("web", "", "500 No\r\n\r\noriginal").await, &[" 500 ", "original"]);
     }
 }
+
+#[tokio::test]
+async fn the_original_response_decides_whether_a_page_is_cached() {
+    let proxy = Fixture::new(with_options("error-page=http://helper,error-status=404")).await;
+    let pages = proxy.become_task("helper").await;
+    let page =
+        "HTTP/1.1 200 Fine\r\nCache-Control: max-age=99\r\nCDN-Cache-Control: max-age=99\r\nETag: static\r\n\r\npage";
+    for original in ["", "Cache-Control: private\r\n", "Vary: Cookie\r\n"] {
+        let answer = format!("404 No\r\n{original}\r\n");
+        let serve = async { write(&mut accept(&pages).await.0, page).await };
+        let (response, ()) = tokio::join!(proxy.answered_by("web", "", &answer), serve);
+        check(&response, &[" 404 Not Found", "page", original, "!max-age", "!static"]);
+    }
+}

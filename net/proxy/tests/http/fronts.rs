@@ -237,3 +237,16 @@ impl ServerCertVerifier for AcceptAll {
         vec![SignatureScheme::ECDSA_NISTP256_SHA256]
     }
 }
+
+#[tokio::test]
+async fn an_idle_connection_of_a_front_outlasts_that_of_a_client() {
+    let limits = skep_proxy::Limits { keep_alive: std::time::Duration::from_millis(100), ..Default::default() };
+    let proxy = Fixture::with_limits([route("a.test", [])], limits).await;
+    trust(&proxy, TRUSTED, "");
+    let mut front = proxy.open(GET.replace("GET", "HEAD")).await;
+    check(&read_head(&mut front).await, &["200 OK"]);
+    trust(&proxy, "", "");
+    check(&proxy.send(GET).await, &["200 OK", "!close"]);
+    write(&mut front, GET).await;
+    check(&read_head(&mut front).await, &["200 OK"]);
+}

@@ -106,3 +106,14 @@ async fn the_interim_response_to_a_pipelined_request_follows_the_previous_body()
     let (text, ()) = tokio::join!(read_to_end(&mut client), tasks);
     assert!(text.split_once("\r\n\r\n").unwrap().1.starts_with(&format!("{body}{HINTS}HTTP/1.1 200 OK")));
 }
+
+#[tokio::test]
+async fn another_proxy_gets_no_interim_response_except_the_100_that_it_expects() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let mut front = proxy.open(UPLOAD.replace("Expect", "X-Real-IP: 192.0.2.1\r\nExpect")).await;
+    assert_eq!(read_head(&mut front).await, CONTINUE);
+    for header in ["X-Forwarded-For: 192.0.2.1\r\n", "X-Forwarded-Proto: https\r\n", "X-Real-IP: 192.0.2.1\r\n"] {
+        let response = proxy.answered_by("web", header, &format!("102 Processing\r\n\r\n{HINTS}{OK}")).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+    }
+}

@@ -19,14 +19,19 @@ fn authority() -> CertifiedIssuer<'static, KeyPair> {
 
 /// A task that echoes over TLS. The key need not be the certificate's.
 async fn tls_echo(certificate: &rcgen::Certificate, key: &KeyPair) -> SocketAddr {
+    tls_echo_with_alpn(certificate, key, &[]).await
+}
+
+async fn tls_echo_with_alpn(certificate: &rcgen::Certificate, key: &KeyPair, protocols: &[&str]) -> SocketAddr {
     let provider = rustls::crypto::ring::default_provider();
     let key = provider.key_provider.load_private_key(key.serialize_der().try_into().unwrap()).unwrap();
     let identity = rustls::sign::CertifiedKey::new(vec![certificate.der().clone()], key);
-    let config = rustls::ServerConfig::builder_with_provider(provider.into())
+    let mut config = rustls::ServerConfig::builder_with_provider(provider.into())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(identity)));
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
     let (listener, inner) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), echo("tls").await);
     let address = listener.local_addr().unwrap();
@@ -95,4 +100,33 @@ async fn an_authentication_server_is_unverified_only_on_request() {
         proxy.set_routes(with_middlewares(&[&format!("forwardauth address={url} tls.insecureSkipVerify={skips}")]));
         check(&proxy.get("a.test", "").await, &[status]);
     }
+}
+
+#[tokio::test]
+async fn a_refused_grpc_call_does_not_move_sticky_clients() {
+    let ca = authority();
+    let proxy = Fixture::new(with_options("protocol=https,target-verify=false,sticky=task")).await;
+    let first = tls_echo_with_alpn(ca.as_ref(), ca.key(), &["http/1.1"]).await;
+    proxy.set_tasks("web", &[first]);
+    let response = proxy.get("a.test", "").await;
+    let cookie = response.split_once("Set-Cookie: ").unwrap().1.split_once(';').unwrap().0;
+    check(&proxy.get("a.test", "Content-Type: application/grpc\r\n").await, &["502 Bad"]);
+    proxy.set_tasks("web", &[first, tls_echo(ca.as_ref(), ca.key()).await]);
+    check(&proxy.get("a.test", &format!("Cookie: {cookie}\r\n")).await, &["200 OK", "!Set-Cookie"]);
+}
+
+#[tokio::test]
+async fn a_task_with_only_http2_ends_an_outage() {
+    let ca = authority();
+    let proxy = Fixture::new(with_options("protocol=https,target-verify=false")).await;
+    let wait_for_failures = async |count| {
+        while proxy.proxy.route_failures().len() != count {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    check(&proxy.get("a.test", "").await, &["502 Bad"]);
+    soon(wait_for_failures(1)).await;
+    proxy.set_tasks("web", &[tls_echo_with_alpn(ca.as_ref(), ca.key(), &["h2"]).await]);
+    soon(wait_for_failures(0)).await;
+    check(&proxy.get("a.test", "Content-Type: application/grpc\r\n").await, &["task tls"]);
 }
