@@ -236,6 +236,9 @@ def generate(random, profile, site):
         # With `retry`, Traefik would hang on this request.
         refused = vary("Expect: 100-continue", "X-Reply: refusal", method="PUT", body=b"refused")
         yield from (case(refused, protocol=protocol) for protocol in ["http", "https"])
+    if profile == "front":
+        ended_tls = vary(f"X-Forwarded-For: {OFFICE}", "X-Forwarded-Proto: https", peer=FRONT)
+        yield from (case(ended_tls, *credentials, protocol="http") for credentials in [[], [SIGN_IN]])
     # One of these passes each protection that can be passed.
     for peer, chain in [(OFFICE, OFFICE), (FRONT, f"{OFFICE}, {OFFICE}")]:
         yield case(SIGN_IN, vary(f"X-Forwarded-For: {chain}", peer=peer), protocol="https", path="/")

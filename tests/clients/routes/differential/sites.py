@@ -160,6 +160,7 @@ def generate(random, profile):
     # Hosts whose rules vary have the profile in their name, since skep blocks a removed protected route for a while.
     return [
         simple_site("plain"),
+        Site("https-only", simple_site("https-only").routers[1:]),
         *exception_sites(profile),
         *(simple_site(name, service=name) for name in ["sticky", "own-host", "tls"]),
         *(simple_site(name, middlewares=[reference(random, name)]) for name in middlewares.ALL),

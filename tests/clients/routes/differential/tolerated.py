@@ -57,6 +57,11 @@ def serves_http(router):
     return "tls" not in router and "web" in router.get("entryPoints", ["web"])
 
 
+def has_https_only_rule(site):
+    rules_for_http = [router["rule"] for router in site.routers if serves_http(router)]
+    return any(router["rule"] not in rules_for_http for router in site.routers)
+
+
 def is_rate_difference(d):
     is_limited = d.field == "outcome" and {d.theirs[0], d.ours[0]} == {200, 429}
     return is_limited and (d.case.profile, d.case.site.name) == ("front", "rate")
@@ -77,7 +82,7 @@ def ambiguous_path(d):
 
 @rule
 def final_slash(d):
-    site, path = d.case.site, unquote(canonical(d.case, d.case.path)[0]).lower().partition(";")[0]
+    site, path = d.case.site, re.sub(";[^/]*", "", unquote(unquote(d.case.path)).lower())
     rules = " ".join(router["rule"] for router in site.routers)
     minds_slash = re.search(r"Path\(|PathRegexp|/`", rules)
     is_near = re.search(r"/(admin|admin/[^/]+|api|api/v1|a\.php)/?$", path)
@@ -92,8 +97,9 @@ def dot_segment(d):
     """The final slash that remains can select another router, or another result of a rewrite."""
     site = d.case.site
     has_rewrite = site.uses("stripPrefix", "stripPrefixRegex", "replacePathRegex", "redirectRegex")
-    is_affected = has_rewrite or any("Path" in router["rule"] for router in site.routers)
-    return ends_in_dot_segment(d.case) and is_affected and d.may_follow_from_routing()
+    is_rewritten = has_rewrite and d.is_in("outcome|task:target|auth.x-forwarded-uri|.*(replaced-path|-prefix|location)")
+    is_rerouted = any("Path" in router["rule"] for router in site.routers) and d.may_follow_from_routing()
+    return ends_in_dot_segment(d.case) and (is_rewritten or is_rerouted)
 
 
 @rule
@@ -154,18 +160,16 @@ def https_first(d):
     if case.is_tls:
         return is_redirected and case.is_from_front and case.header("x-forwarded-proto") == "http"
     lacks_certificate = d.is_refused(503) and any("HostRegexp" in router["rule"] for router in routers)
-    rules_for_http = [router["rule"] for router in routers if serves_http(router)]
-    has_https_only_rule = any(router["rule"] not in rules_for_http for router in routers)
     # In the other sites, the routers for HTTP and HTTPS have the same allow list.
     is_restricted = case.site.name.startswith("random") and case.site.uses("ipAllowList", "ipWhiteList")
     is_protected = is_restricted or case.site.uses("basicAuth", "forwardAuth", "chain")
-    return (is_redirected or lacks_certificate) and (has_https_only_rule or is_protected)
+    return (is_redirected or lacks_certificate) and (has_https_only_rule(case.site) or is_protected)
 
 
 @rule
 def https_at_front(d):
     says_https = d.case.is_from_front and not d.case.is_tls and d.case.header("x-forwarded-proto") == "https"
-    return d.field == "outcome" and says_https and d.case.site.name.startswith("random")
+    return says_https and has_https_only_rule(d.case.site) and d.may_follow_from_routing()
 
 
 @rule
@@ -257,7 +261,7 @@ def auth_request(d):
     case = d.case
     if d.field == "outcome":
         return d.ours[1:] == (None, True) and case.is_from_front and case.header("x-forwarded-uri")
-    is_added = d.theirs is None and d.is_in("auth.(x-real-ip|x-forwarded-port|te)")
+    is_added = d.theirs is None and d.is_in("auth.(x-real-ip|x-forwarded-port|x-replaced-path|te)")
     is_removed = d.ours is None and d.is_in("auth.(proxy-connection|trailer)")
     is_from_front = d.is_in("auth.x-forwarded-(email|prefix|port|uri|method)") and d.theirs == case.header(d.field[5:])
     return is_added or is_removed or is_from_front and case.is_from_front
@@ -328,7 +332,14 @@ def response_trailers(d):
 @rule
 def held_responses(d):
     reply, site = d.case.header("x-reply"), d.case.site
+    if d.field == "outcome":
+        # Traefik's `retry` can leave a client waiting for 100.
+        return d.theirs[0] == 0 and site.uses("retry") and d.case.header("expect")
     if reply in ("102", "103"):
+        is_proxied = any(d.case.header(name) for name in ("x-forwarded-for", "x-forwarded-proto", "x-real-ip"))
+        if is_proxied and d.case.protocol != "h2" and d.field == "client:interim":
+            if d.ours == [entry for entry in d.theirs or [] if entry[0] == 100]:
+                return True
         is_passed_on = d.field == "client:interim" and not d.theirs or d.field == "client.link" and not d.ours
         return is_passed_on and site.uses("buffering", "errors", "retry")
     has_length = d.field == "client.content-length" and d.theirs is None

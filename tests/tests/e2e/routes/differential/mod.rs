@@ -50,7 +50,7 @@ impl<'a> Comparison<'a> {
         self.run_script("write", profile);
         let (node, files) = (self.site.lab.node(1), self.data.join(profile));
         node.skep(&["swarm", "update", "--proxy-trusted-from", trusted]).ok();
-        // The previous profile's labels are still deployed, and need not be valid with these files.
+        // Each profile replaces the previous one's configuration.
         let mut import = node.command(&["route", "import", "--force"]);
         import.arg("--traefik-static").arg(files.join("static.yaml"));
         finish(import.arg("--traefik-dynamic").arg(files.join("dynamic.yaml"))).ok();
@@ -99,6 +99,8 @@ mod extended {
             let tolerated = report["tolerated"].as_object().unwrap();
             assert_eq!(tolerated.keys().cloned().collect::<BTreeSet<_>>(), documented_rules());
             unused.retain(|rule| tolerated[rule].as_u64() == Some(0));
+            // Some random routers can match nothing, and an update may not replace served routers with refused ones.
+            comparison.site.run("service rm site_app");
         }
         // Another seed may miss a rare difference.
         assert!(seed.is_some() || unused.is_empty(), "these differences no longer occur: {unused:?}");
