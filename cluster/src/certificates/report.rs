@@ -8,9 +8,10 @@ use skep_routes::Tls;
 
 use super::binding::configured_binding;
 use super::bundle::{parse_bundle, seconds_to_ns};
+use super::driver::record_of;
 use super::limits::{PAUSE_ID, last_pause};
 use super::plan::current_backoff;
-use super::reuse::wildcard_above;
+use super::reuse::{Source, find_source, wildcard_above};
 use super::settings::AcmeSettings;
 use super::spares;
 use crate::api::{BoundAccount, CertificateBackoff, DnsChallenge, RouteAuthority};
@@ -36,7 +37,9 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
         Tls::Off => return CertificateStatus::default(),
         Tls::Secret(name) => return secret_status(view, host, name, now_ns),
         Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
-        Tls::Acme => acme_problem(view, host, i64::MIN, now_ns).or_else(|| account_problem(view, now_ns)),
+        Tls::Acme => {
+            acme_problem(view, host, wildcard_above(host), i64::MIN, now_ns).or_else(|| account_problem(view, now_ns))
+        }
     };
     let expires_at_ns = record.map_or(0, |record| record.expires_at_ns);
     let expired = (1..=now_ns).contains(&expires_at_ns).then_some("the certificate has expired");
@@ -45,19 +48,24 @@ pub(crate) fn status(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Certifi
 
 /// Why a renewal is not to be expected soon. A failure does not count if the next attempt is only seconds away, as that with the
 /// other challenge is.
-pub(super) fn renewal_obstacle(view: &View, host: &str, tls: &Tls, now_ns: i64) -> Option<String> {
+pub(super) fn renewal_obstacle(view: &View, hosts: &BTreeMap<String, Tls>, host: &str, now_ns: i64) -> Option<String> {
     let backoff = view.route_certificates().get(host).and_then(|record| record.backoff.as_ref());
     let soon_ns = now_ns.saturating_add(seconds_to_ns(SHORT_DELAY_SECONDS));
     let backoff = backoff.filter(|backoff| backoff.next_attempt_at_ns > soon_ns);
-    match tls {
+    match hosts.get(host)? {
         Tls::Internal => describe_backoff(backoff, RouteAuthority::INTERNAL, now_ns),
-        Tls::Acme => acme_problem(view, host, soon_ns, now_ns),
+        Tls::Acme => {
+            let awaits_wildcard = AcmeSettings::from_view(view).is_some_and(|settings| {
+                matches!(find_source(view, hosts, &record_of(view, host), &settings, now_ns), Source::Wildcard)
+            });
+            acme_problem(view, host, wildcard_above(host).filter(|_| awaits_wildcard), soon_ns, now_ns)
+        }
         Tls::Off | Tls::Secret(_) => None,
     }
 }
 
-/// Only a back-off that lasts beyond `beyond_ns` counts.
-fn acme_problem(view: &View, host: &str, beyond_ns: i64, now_ns: i64) -> Option<String> {
+/// Only a back-off that lasts beyond `beyond_ns` counts. A failure of `wildcard` counts as the host's.
+fn acme_problem(view: &View, host: &str, wildcard: Option<String>, beyond_ns: i64, now_ns: i64) -> Option<String> {
     if host == "*" {
         return Some("no ACME certificate covers all hosts: use tls=internal or tls=secret:NAME".to_owned());
     }
@@ -82,7 +90,7 @@ fn acme_problem(view: &View, host: &str, beyond_ns: i64, now_ns: i64) -> Option<
     if own.is_some() || record.is_some_and(|it| it.issuer == settings.server.directory && it.renew_at_ns > now_ns) {
         return own;
     }
-    let of_wildcard = wildcard_above(host).and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
+    let of_wildcard = wildcard.and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
     let pause = last_pause(view, &settings).filter(|pause| pause.next_attempt_at_ns > now_ns.max(beyond_ns));
     of_wildcard.or_else(|| describe_backoff(pause, PAUSE_ID, now_ns))
 }

@@ -14,7 +14,7 @@ use super::failure::{Failure, is_account_lost};
 use super::order::PROXY_TIMEOUT;
 use super::plan::after;
 use super::report::renewal_obstacle;
-use super::settings::acme_server;
+use super::settings::{AcmeSettings, acme_server};
 use super::{Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error};
 use crate::api::route_keys_server::RouteKeys;
 use crate::api::{
@@ -30,6 +30,8 @@ use crate::store::{Store, View, remove, update};
 
 /// When a revoked certificate is renewed if the client is interrupted. It leaves the client time to replace the account first.
 const REVOKED_RENEWAL_DELAY: Duration = Duration::from_mins(5);
+/// What the list of keys calls the fallback certificate. No host has this name.
+const FALLBACK_NAME: &str = "the fallback certificate";
 
 type Reply<T = RouteKeyResponse> = Result<Response<T>, Status>;
 
@@ -59,10 +61,16 @@ impl KeyRotation {
     }
 
     async fn revoke(&self, view: &View, certificate: &RouteCertificate) -> Result<(), Error> {
-        let account = find_account(view, &certificate.issuer)
+        let mut account = find_account(view, &certificate.issuer)
             .ok_or_else(|| Error::conflict("the swarm has no ACME account at the certificate's issuer"))?;
-        match self.driver.request(async { self.driver.client()?.revoke(&account, &certificate.chain_pem).await }).await
-        {
+        let (client, ca_pem) = (self.driver.client().map_err(acme_error)?, configured_server(view).ca_pem);
+        let mut result = self.driver.request(client.revoke(&account, &certificate.chain_pem)).await;
+        // An earlier directory has either a public root or one of `--acme-ca`.
+        if matches!(result, Err(AcmeError::Untrusted(_))) && account.server.ca_pem != ca_pem {
+            account.server.ca_pem = ca_pem;
+            result = self.driver.request(client.revoke(&account, &certificate.chain_pem)).await;
+        }
+        match result {
             Err(AcmeError::Problem(problem)) if problem.kind == "alreadyRevoked" => Ok(()),
             result => result.map_err(acme_error),
         }
@@ -81,8 +89,9 @@ impl RouteKeys for KeyRotation {
         let routed = resolved.certificates.iter().filter(|(_, tls)| **tls != Tls::Off).map(|(host, _)| host);
         let known = routed.chain(view.route_certificates().keys()).map(String::as_str).collect();
         let hosts = with_shared_keys(&view, select_hosts(known, &request.get_ref().hosts)?);
+        let fallback = fallback_key(&view).filter(|_| request.get_ref().hosts.is_empty());
         Ok(Response::new(ListRouteKeysResponse {
-            keys: hosts.into_iter().map(|host| describe_key(&view, &resolved, host, now_ns)).collect(),
+            keys: hosts.into_iter().map(|host| describe_key(&view, &resolved, host, now_ns)).chain(fallback).collect(),
             acme_account_url: current_account(&view).map(|account| account.url).unwrap_or_default(),
         }))
     }
@@ -117,7 +126,12 @@ impl RouteKeys for KeyRotation {
         let record =
             find_record(&view, &request).ok_or_else(|| Error::conflict("the certificate has just been replaced"))?;
         let now_ns = driver.env.clock.now_ns();
-        if spares::is_valid_acme(&record, now_ns) {
+        if AcmeSettings::from_view(&view).is_some_and(|settings| settings.preserves(&record, now_ns)) {
+            let reason = "a staging directory cannot replace this certificate: first change --acme-directory";
+            return Err(Error::conflict(reason).into());
+        }
+        let is_revocable = spares::is_valid_acme(&record, now_ns);
+        if is_revocable {
             self.revoke(&view, &record).await?;
             let latest_ns = after(now_ns, REVOKED_RENEWAL_DELAY);
             let schedule = |record: RouteCertificate| {
@@ -125,13 +139,24 @@ impl RouteKeys for KeyRotation {
             };
             self.commit(|view| Vec::from_iter(find_record(view, &request).map(schedule))).await?;
         }
+        let mut failures = Vec::new();
         for spare in revocable_spares(&view, &request.host, now_ns) {
-            let describe = |error| Error::conflict(format!("the earlier certificate from {}: {error}", spare.issuer));
-            self.revoke(&view, spare).await.map_err(describe)?;
+            if let Err(error) = self.revoke(&view, spare).await {
+                failures.push(format!("the earlier certificate from {}: {error}", spare.issuer));
+                continue;
+            }
             let withdrawn = RouteCertificate { renew_at_ns: 0, ..spare.clone() };
             self.commit(|view| spares::replace(view, &withdrawn, record_of(view, &request.host), now_ns)).await?;
         }
-        Ok(Response::new(RouteKeyResponse {}))
+        if failures.is_empty() {
+            return Ok(Response::new(RouteKeyResponse {}));
+        }
+        if is_revocable {
+            let minutes = REVOKED_RENEWAL_DELAY.as_secs() / 60;
+            failures
+                .push(format!("the current certificate is revoked, and is due for renewal within {minutes} minutes"));
+        }
+        Err(Error::conflict(failures.join("; ")).into())
     }
 
     async fn rotate_route_ca(&self, request: Request<RotateRouteCaRequest>) -> Reply {
@@ -235,8 +260,14 @@ fn describe_key(view: &View, resolved: &Resolved, host: &str, now_ns: i64) -> Ro
         is_revocable: spares::is_valid_acme(&record, now_ns) || !revocable_spares(view, host, now_ns).is_empty(),
         has_backoff: record.backoff.is_some(),
         has_former_root: is_internal && record.issuer != internal::current_issuer_id(view),
-        error: tls.and_then(|tls| renewal_obstacle(view, host, tls, now_ns)).unwrap_or_default(),
+        error: renewal_obstacle(view, &resolved.certificates, host, now_ns).unwrap_or_default(),
     }
+}
+
+/// Every proxy holds the key of `--proxy-fallback-cert`.
+fn fallback_key(view: &View) -> Option<RouteKey> {
+    let secret = view.proxy_options().fallback_cert_secret.clone();
+    (!secret.is_empty()).then(|| RouteKey { host: FALLBACK_NAME.to_owned(), secret, ..RouteKey::default() })
 }
 
 fn is_served(view: &View, resolved: &Resolved, host: &str) -> bool {

@@ -18,6 +18,10 @@ const TTL_SECONDS: u32 = 120;
 /// The error codes for a record that exists with the same content.
 const RECORD_EXISTS: &[u32] = &[81057, 81058];
 const RECORD_MISSING: &[u32] = &[81044];
+const RECORD_INVALID: u32 = 1004;
+const TOKEN_MALFORMED: u32 = 6003;
+const PATH_UNKNOWN: u32 = 7003;
+const ZONE_FULL: u32 = 81045;
 const DETAIL_CHARS_MAX: usize = 200;
 
 pub(crate) struct Cloudflare {
@@ -39,6 +43,15 @@ struct Envelope {
 struct ApiError {
     code: u32,
     message: String,
+    /// The causes of a general error.
+    error_chain: Option<Vec<ApiError>>,
+}
+
+impl ApiError {
+    fn describe(&self) -> String {
+        let chain = [self].into_iter().chain(self.error_chain.iter().flatten());
+        Vec::from_iter(chain.map(|error| format!("error {}: {}", error.code, error.message))).join("; ")
+    }
 }
 
 #[derive(Deserialize)]
@@ -150,16 +163,21 @@ impl Api<'_> {
         let (status, body) = self.endpoint.send(request.bearer_auth(self.token)).await?;
         let Envelope { success, errors, result } = serde_json::from_slice(&body).unwrap_or_default();
         let errors = errors.unwrap_or_default();
-        let detail = match errors.iter().find(|error| !harmless.contains(&error.code)) {
-            Some(error) => format!("error {}: {}", error.code, error.message.replace(self.token, "TOKEN")),
+        let error = errors.iter().find(|error| !harmless.contains(&error.code));
+        let detail = match error {
+            Some(error) => error.describe().replace(self.token, "TOKEN"),
             None if !errors.is_empty() => return Ok(Value::Null),
             // The reference gives a deletion's response without `success`.
             None if status.is_success() && (success || result["id"].is_string()) => return Ok(result),
             None => "without a result".to_owned(),
         };
-        let remedy = match status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            true => "this is usually temporary",
-            false => "check that the token is valid, and may read the zone and edit its DNS records",
+        let remedy = match error.map(|error| error.code) {
+            _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => "this is usually temporary",
+            Some(RECORD_INVALID) => "check the challenge's name, and any CNAME of it",
+            Some(TOKEN_MALFORMED) => "copy the whole API token, not its ID or the global API key",
+            Some(PATH_UNKNOWN) => "check the secret's zone-id and url",
+            Some(ZONE_FULL) => "remove unused records from the zone",
+            _ => "check that the token is valid, and may read the zone and edit its DNS records",
         };
         Err(Error::new(format!(
             "Cloudflare's API answers {status} ({}): {remedy}",

@@ -88,3 +88,30 @@ async fn staging_replaces_nothing_while_a_manager_knows_no_records() {
     swarm.lead_with(SECOND).await;
     assert_eq!((swarm.record(HOST).issuer.as_str(), spare_count(&swarm)), (SECOND, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_spare_of_a_private_directory_stops_no_other_revocation_and_uses_the_configured_root() {
+    const PRIVATE: &str = "https://private.invalid/directory";
+    let (swarm, service, request) = issued("acme").await;
+    swarm.lead_with(PRIVATE).await;
+    swarm.lead_with(SECOND).await;
+    let revoke = async || {
+        let mut request = request();
+        request.get_mut().fingerprint = list(&service).await.keys.remove(0).fingerprint;
+        service.revoke_route_key(request).await
+    };
+    let error = revoke().await.unwrap_err();
+    assert!(error.message().contains(PRIVATE) && error.message().contains("current certificate is revoked"), "{error}");
+    assert_eq!((swarm.server().revoked.len(), spare_count(&swarm)), (2, 1));
+    swarm.configure(|spec| (spec.acme_directory, spec.acme_ca_pem) = (format!("{PRIVATE}/2"), "root".into())).await;
+    revoke().await.unwrap();
+    assert_eq!((swarm.server().revoked.len(), spare_count(&swarm)), (3, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_certificate_that_staging_cannot_replace_is_not_revoked() {
+    let (swarm, service, request) = issued("acme").await;
+    swarm.lead_with(STAGING).await;
+    assert!(service.revoke_route_key(request()).await.unwrap_err().message().contains("--acme-directory"));
+    assert!(swarm.server().revoked.is_empty());
+}

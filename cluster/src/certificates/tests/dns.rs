@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tonic::Request;
 
-use super::rotation::issued;
+use super::rotation::{issued, list};
 use super::{DAY, DIRECTORY, Fixture, HOST, HOUR, STAGING};
 use crate::api::route_keys_server::RouteKeys;
 use crate::api::{DnsChallenge, DnsSolver, ListRouteKeysRequest, RouteKeyRequest};
@@ -183,4 +183,22 @@ async fn renewing_a_host_replaces_every_copy_of_its_key() {
     swarm.lead(10).await;
     swarm.assert_issued(4);
     assert!(swarm.store.view().route_certificates().values().all(|record| record.key_pem != old_key));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_wildcard_does_not_fail_the_renewal_of_a_host_with_its_own_order() {
+    for routes in [&[HOST][..], &[WILDCARD, HOST]] {
+        let (swarm, service, request) = issued("acme").await;
+        swarm.enable_dns(TOKEN).await;
+        swarm.server().blocked = vec![ChallengeKind::Dns];
+        swarm.set_routes(&[WILDCARD, HOST, "waiting.example.com"], "acme").await;
+        swarm.lead(HOUR).await;
+        assert!(list(&service).await.keys[2].error.starts_with(WILDCARD));
+        swarm.server().blocked.clear();
+        swarm.set_routes(routes, "acme").await;
+        service.renew_route_key(request()).await.unwrap();
+        assert_eq!(list(&service).await.keys[1].error, "");
+        swarm.lead(10).await;
+        swarm.assert_issued(2);
+    }
 }

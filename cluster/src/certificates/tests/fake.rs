@@ -258,6 +258,9 @@ impl AcmeClient for Fixture {
     }
 
     async fn revoke(&self, account: &AcmeAccount, chain_pem: &str) -> Result<(), AcmeError> {
+        if account.server.directory.contains("private") == account.server.ca_pem.is_empty() {
+            return Err(AcmeError::Untrusted("unknown issuer".into()));
+        }
         let is_new = self.respond(Some(account), |server| server.revoked.insert(chain_pem.to_owned())).await?;
         is_new.then_some(()).ok_or(AcmeError::Problem(problem("alreadyRevoked")))
     }

@@ -6,7 +6,9 @@ use tonic::Request;
 
 use super::{Fixture, HOST, HOUR};
 use crate::api::route_keys_server::RouteKeys;
-use crate::api::{DeactivateAcmeAccountRequest, ListRouteKeysResponse, RotateRouteCaRequest, RouteKeyRequest};
+use crate::api::{
+    DeactivateAcmeAccountRequest, ListRouteKeysRequest, ListRouteKeysResponse, RotateRouteCaRequest, RouteKeyRequest,
+};
 use crate::certificates::{KeyRotation, root_ca};
 use crate::env::{AgentEnv, SeededRng};
 use crate::executor::{AcmeError, ChallengeKind};
@@ -97,4 +99,18 @@ async fn each_new_root_reissues_the_internal_certificates() {
         swarm.lead(1).await;
         swarm.assert_trusted(HOST, HOST, &rotated);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_list_of_all_keys_names_the_fallback_secret() {
+    let (swarm, service, _) = issued("acme").await;
+    swarm.set_options(|options| options.fallback_cert_secret = "origin".into()).await;
+    let key = list(&service).await.keys.remove(1);
+    assert!(key.secret == "origin" && !key.is_served && !key.is_revocable, "{key:?}");
+    service
+        .renew_route_key(Request::new(RouteKeyRequest { host: key.host, fingerprint: key.fingerprint }))
+        .await
+        .unwrap();
+    let named = service.list_route_keys(Request::new(ListRouteKeysRequest { hosts: vec![HOST.into()] })).await;
+    assert_eq!(named.unwrap().into_inner().keys.len(), 1);
 }

@@ -1,4 +1,7 @@
 //! Cloudflare, against a mock of its API that refuses unknown paths, parameters and fields.
+//!
+//! The error codes are those of real responses that users have published, for example in the issues of acme.sh (3628, 6824, 7167),
+//! ddns-go (1378) and terraform-provider-cloudflare (3217). The refusal of unknown filters and of unquoted content is the mock's own.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -43,7 +46,7 @@ impl Api {
         let url = Url::parse(&format!("http://api.test{}", request.uri)).unwrap();
         let path: Vec<&str> = url.path().strip_prefix("/client/v4/").ok_or((404, 7003))?.split('/').collect();
         match (request.method.as_str(), path.as_slice()) {
-            ("GET", ["zones"]) if self.forbids_zone_list => Err((403, 10000)),
+            ("GET", ["zones"]) if self.forbids_zone_list => Err((403, 0)),
             ("GET", ["zones"]) => {
                 let zones = vec![
                     json!({"id": "1", "name": "shop.example.test", "status": "pending"}),
@@ -166,5 +169,18 @@ async fn failures_are_explained_without_the_token() {
         let url = serve(Router::new().fallback((StatusCode::from_u16(status).unwrap(), body))).await;
         let solver = parse(&format!("provider=cloudflare url={url} token=a zone-id={ZONE_ID}")).unwrap();
         assert_fails(solver.add(&Clients, NAME, "one").await, expected);
+    }
+}
+
+#[tokio::test]
+async fn an_error_shows_its_nested_cause_and_a_remedy_for_its_code() {
+    for (code, remedy) in [(1004, "CNAME"), (6003, "global API key"), (7003, "zone-id"), (81045, "unused records")] {
+        let error = json!({"code": code, "message": "general", "error_chain": [{"code": 6111, "message": CREDENTIAL}]});
+        let body = json!({"success": false, "errors": [error], "result": null}).to_string();
+        let url = serve(Router::new().fallback((StatusCode::BAD_REQUEST, body))).await;
+        let solver = parse(&format!("provider=cloudflare url={url} token={CREDENTIAL}")).unwrap();
+        for expected in ["error 6111: TOKEN", remedy] {
+            assert_fails(solver.add(&Clients, NAME, "one").await, expected);
+        }
     }
 }
