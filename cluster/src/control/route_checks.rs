@@ -14,6 +14,7 @@ use crate::certificates;
 use crate::error::Error;
 use crate::model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
 use crate::routes::errors::NO_INGRESS_NETWORK;
+use crate::routes::regressions::check_no_route_breaks;
 use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
 use crate::routes::{RouteResolver, ports_to_open, target_ports};
 use crate::store::View;
@@ -56,6 +57,16 @@ impl ControlService {
         // A service that takes a route over must be reachable before it wins the conflict.
         let takes_over = after.conflicts.iter().any(|it| it.service_ids[1] == id && is_with_peer(&it.service_ids));
         Ok(if takes_over { target_ports(&after, service) } else { ports_to_open(view, &after, service) })
+    }
+
+    /// For a change of one service. A release is checked as a whole, since its services may pass middlewares to each other.
+    pub(super) fn check_breaks_no_route(&self, view: &View, service: &Service) -> Result<(), Error> {
+        // A dry run tries the services of a release one by one.
+        if self.trial_addresses.is_some() {
+            return Ok(());
+        }
+        let mut resolver = self.route_resolver();
+        check_no_route_breaks(view, || [resolver.resolve(view), resolver.resolve_with(view, service)])
     }
 
     /// Refuses a version of a secret that a route could not use. The services in `except` are about to be updated.

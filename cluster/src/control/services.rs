@@ -45,8 +45,9 @@ impl ControlService {
             let mut wanted = asked.clone();
             let now_ns = self.surroundings.clock.now_ns();
             let login = logins::store_credentials(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-            let made = create(self.new_service(view, &id, wanted, &BTreeSet::new())?);
-            Ok((login.into_iter().chain([made]).collect(), id.clone()))
+            let service = self.new_service(view, &id, wanted, &BTreeSet::new())?;
+            self.check_breaks_no_route(view, &service)?;
+            Ok((login.into_iter().chain([create(service)]).collect(), id.clone()))
         });
         // Differs from `id` if the request is a retry.
         let id = made.await?;
@@ -102,6 +103,9 @@ impl ControlService {
                     Service { autoscale: updated.autoscale.filter(|_| !request.scales), ..updated }
                 };
                 let updated = self.finish_update(view, &stored, updated, &request, &BTreeSet::new())?;
+                self.check_breaks_no_route(view, &updated).map_err(|error| {
+                    if request.abort || request.rollback { rollback_error(&stored, &error) } else { error }
+                })?;
                 let admission = view.record_job_rollback(&updated).filter(|_| request.rollback);
                 let id = updated.id.clone();
                 let unused: Vec<_> = logins::remove_unused_credentials(view, Some(&updated)).collect();

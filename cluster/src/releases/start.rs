@@ -13,6 +13,7 @@ use crate::api::{
 };
 use crate::error::Error;
 use crate::model::{Blob, BlobKind, Service, ServiceSpec};
+use crate::routes::regressions::check_no_route_breaks;
 use crate::store::releases::{is_active, release_key};
 use crate::store::{AdmissionState, View};
 
@@ -45,6 +46,9 @@ impl Start<'_> {
         let service_ids = self.changes.iter().map(|change| change.id.clone()).collect();
         let outcome = self.try_changes(draft.clone(), &service_ids)?;
         let route_moves = handover::find_route_moves(self.validator, draft.view(), outcome.view(), &service_ids)?;
+        check_no_route_breaks(draft.view(), || {
+            [draft.view(), outcome.view()].map(|it| self.validator.resolve_routes(it))
+        })?;
         self.admit_idle_services(draft);
         self.record_existing_stack(draft)?;
         let mut release = self.new_release(draft.view(), self.request.options.clone(), draft.now_ns());

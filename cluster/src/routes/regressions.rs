@@ -1,6 +1,7 @@
-//! The routes that another configuration of Traefik would open, or stop serving.
+//! The routes that other labels or another configuration of Traefik would open, or stop serving.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use itertools::Itertools;
 use skep_routes::{Context, Matcher, Resolved, Route, Schemes};
@@ -8,7 +9,18 @@ use skep_routes::{Context, Matcher, Resolved, Route, Schemes};
 use super::context::{base_context, parse_traefik};
 use super::{age_order, parse_declaration};
 use crate::api::TraefikConfig;
+use crate::error::Error;
 use crate::store::View;
+
+/// Refuses a change whose errors in Traefik's labels would stop or open a route that the proxy serves. `resolve` gives the routes
+/// before and after it.
+pub(crate) fn check_no_route_breaks(view: &View, resolve: impl FnOnce() -> [Arc<Resolved>; 2]) -> Result<(), Error> {
+    if !view.reads_traefik_labels() || view.enabled_proxy().is_none() {
+        return Ok(());
+    }
+    let [before, after] = resolve();
+    before.breakage_in(&after).map_or(Ok(()), |message| Err(Error::bad_argument(message)))
+}
 
 /// What would happen to each such route.
 pub(crate) fn find_regressions(view: &View, new: &TraefikConfig) -> BTreeMap<String, String> {

@@ -16,7 +16,13 @@ pub(crate) fn is_dynamic_key(key: &str) -> bool {
 }
 
 /// Reads `paths` with `reader`, and the files that they name with `referenced`.
-pub(crate) fn read(paths: &[String], reader: Reader<'_>, referenced: Reader<'_>, report: &mut Report) -> Options {
+pub(crate) fn read(
+    paths: &[String],
+    reader: Reader<'_>,
+    referenced: Reader<'_>,
+    environment: &[String],
+    report: &mut Report,
+) -> Options {
     let mut merged = Merged::default();
     let mut pending = Vec::from_iter(paths.iter().rev().cloned());
     for _ in 0..PATHS_MAX {
@@ -31,7 +37,7 @@ pub(crate) fn read(paths: &[String], reader: Reader<'_>, referenced: Reader<'_>,
             Ok(_) if !is_configuration => {}
             // Any other path that cannot be read may be a directory.
             Err(_) if !is_configuration && ["json", "pem", "key", "crt", "log"].contains(&extension.as_str()) => {}
-            Ok(Entry::File(bytes)) => match parse(&path, &bytes) {
+            Ok(Entry::File(bytes)) => match parse(&path, &bytes, environment) {
                 Ok(options) => merged.add(&path, options, report),
                 Err(reason) => report.add_unread(&path, reason),
             },
@@ -46,20 +52,8 @@ pub(crate) fn read(paths: &[String], reader: Reader<'_>, referenced: Reader<'_>,
     merged.options
 }
 
-fn parse(path: &str, bytes: &[u8]) -> Result<Options, String> {
-    let text = flat::decode(bytes)?;
-    // In a comment, only a block can affect other lines.
-    let is_template = |line: &str| {
-        line.split_once("{{")
-            .is_some_and(|(before, after)| !before.trim_start().starts_with('#') || after.contains("end"))
-    };
-    match text.lines().position(is_template) {
-        Some(index) => Err(format!(
-            "line {} is a Go template, which skep does not run: name a copy with the values filled in with --traefik-dynamic",
-            index + 1
-        )),
-        None => flat::parse(path, text),
-    }
+fn parse(path: &str, bytes: &[u8], environment: &[String]) -> Result<Options, String> {
+    flat::parse(path, &crate::template::render(flat::decode(bytes)?, environment)?)
 }
 
 #[derive(Default)]
@@ -72,6 +66,11 @@ struct Merged {
 impl Merged {
     /// Definitions of one name in two files are never mixed.
     fn add(&mut self, path: &str, mut options: Options, report: &mut Report) {
+        for section in ["routers", "middlewares", "services"] {
+            if options.keys().any(|key| is_within(key, section)) {
+                report.add(Severity::Warning, path, format!("its section {section} is not read: put it below http"));
+            }
+        }
         let had_options = !options.is_empty();
         options.retain(|key, _| is_dynamic_key(key));
         if had_options && options.is_empty() {

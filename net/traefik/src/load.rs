@@ -55,10 +55,11 @@ pub(crate) fn load(
         let keys = ["providers.file.directory", "providers.file.filename"];
         keys.iter().find_map(|key| options.get(*key).filter(|path| !path.is_empty()))
     });
+    let environment = traefik.map(|service| service.environment.as_slice()).unwrap_or_default();
     let dynamic_options = match (sources.dynamic_paths, provided) {
-        ([], Some(path)) => dynamic::read(std::slice::from_ref(path), &referenced, &referenced, report),
+        ([], Some(path)) => dynamic::read(std::slice::from_ref(path), &referenced, &referenced, environment, report),
         ([], None) => use_stored(&stored.dynamic_options, "dynamic", report),
-        (paths, _) => dynamic::read(paths, sources.named, &referenced, report),
+        (paths, _) => dynamic::read(paths, sources.named, &referenced, environment, report),
     };
     let static_options = found.unwrap_or_else(|| use_stored(&stored.static_options, "static", report));
     if static_options.is_empty() && !report.is_incomplete {
@@ -66,6 +67,13 @@ pub(crate) fn load(
             "none was found, so the redirects and middlewares of entrypoints are unknown: include Traefik's service, or \
              {STATIC_REMEDY}"
         );
+        report.add(Severity::Warning, "static configuration", message);
+    }
+    let reads_labels =
+        ["providers.swarm", "providers.docker", "docker"].iter().any(|it| flat::is_enabled(&static_options, it));
+    if !static_options.is_empty() && !reads_labels {
+        let message = "it has no swarm or Docker provider, so Traefik reads no labels, but skep will: to keep their routers \
+                       hidden, set providers.swarm.exposedByDefault=false and remove the labels traefik.enable";
         report.add(Severity::Warning, "static configuration", message);
     }
     Configuration { static_options, dynamic_options }

@@ -180,6 +180,13 @@ fn unreachable_tasks_and_routers_of_containers_are_errors() {
 }
 
 #[test]
+fn dynamic_files_use_the_variables_of_traefiks_service() {
+    let mut edge = with_directory(&[("/d/a.yml", &ALLOW.replace("10.0.0.0/8", "{{ env `LAN` }}"))]);
+    edge.environment = split("LAN=10.1.0.0/16");
+    assert_eq!(run(&[edge]).1.dynamic_options, options("http.middlewares.guard.ipallowlist.sourcerange=10.1.0.0/16"));
+}
+
+#[test]
 fn labels_of_traefiks_own_service_get_a_warning() {
     let edge = Service { labels: options("traefik.http.middlewares.zip.compress=true"), ..traefik(FLAGS, &[]) };
     assert_reported(&run(&[edge]).0, "end with Traefik's service");
@@ -243,4 +250,13 @@ proptest! {
         let (report, configuration) = run(&[traefik("", &[(path, &text)])]);
         prop_assert_eq!(report.is_incomplete, configuration.static_options.is_empty());
     }
+}
+
+#[test]
+fn a_missing_provider_and_a_misplaced_section_are_reported() {
+    for flags in ["--ping", "--providers.swarm=false"] {
+        assert_reported(&run(&[traefik(flags, &[])]).0, "Traefik reads no labels");
+    }
+    let file = format!("{ALLOW}\nrouters: {{admin: {{middlewares: [guard]}}}}");
+    assert_reported(&run(&[with_directory(&[("/d/a.yml", &file)])]).0, "routers is not read");
 }

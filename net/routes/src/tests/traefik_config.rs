@@ -249,3 +249,54 @@ fn options_without_effect_are_reported() {
     assert_mentions(&report(&resolved, Severity::Refused), "htp.routers");
     assert!(!format!("{resolved:?}").contains("hunter2"));
 }
+
+const GUARDED: &str = "enable=true; R.r.rule=Host(`a.com`); R.admin.rule=Host(`a.com`) && Path(`/a`); R.admin.middlewares=g; \
+                       M.g.ipallowlist.sourcerange=10.0.0.0/8; S.s.loadbalancer.server.port=80";
+
+#[test]
+fn a_mistyped_label_is_a_breakage_but_a_deliberate_change_is_not() {
+    for fixed in [String::new(), format!("{PORTS}; providers.swarm.exposedbydefault=false")] {
+        let before = resolve(&fixed, "", GUARDED);
+        for (old, new, is_broken) in [
+            ("admin.rule", "admin.rul", true),
+            ("admin.rule", "amdin.rule", true),
+            ("admin.middlewares", "amdin.middlewares", true),
+            ("R.admin.middlewares", "routers.admin.middlewares", true),
+            ("=g;", "=h;", true),
+            ("Path(", "Pth(", true),
+            ("/8", "/80", true),
+            ("port=", "prot=", true),
+            ("enable=true", "enable=true; R.r.entrypoints=wbe", true),
+            ("enable", "enabel", !fixed.is_empty()),
+            ("=true", "=false", false),
+            ("a.com", "b.com", false),
+            ("R.admin.middlewares=g;", "", false),
+            ("=80", "=80; R.new.rule=Host(`b.com`); R.new.middlewares=later", false),
+        ] {
+            let after = resolve(&fixed, "", &GUARDED.replace(old, new));
+            assert_eq!(before.breakage_in(&after).is_some(), is_broken, "{fixed}: {new}");
+            assert_eq!(after.breakage_in(&before).or(after.breakage_in(&after)), None, "{fixed}: {new}");
+        }
+    }
+}
+
+#[test]
+fn a_change_of_another_service_can_be_a_breakage() {
+    let user = "R.r.rule=Host(`a.com`); R.r.middlewares=zip";
+    let resolve = |labels: [&str; 2]| resolve_in(Context::default(), "", "", &labels);
+    let overriding = "M.zip.compress=true; R.x.rule=Host(`a.com`); R.x.priority=99; R.x.tsl=true";
+    for after in [[user, ""], [user, "M.zip.compres=true"], ["", user], [user, overriding]] {
+        let breakage = resolve([user, "M.zip.compress=true"]).breakage_in(&resolve(after));
+        assert!(breakage.is_some_and(|it| it.contains("a.com of service shop_web")), "{after:?}");
+    }
+}
+
+#[test]
+fn a_misspelt_key_that_traefik_rejects_leaves_no_open_router() {
+    for fixed in ["", PORTS] {
+        for (old, new) in [("admin.rule", "admin.rul"), ("R.admin.middlewares", "https.routers.admin.middlewares")] {
+            let resolved = resolve(fixed, "", &GUARDED.replace(old, new));
+            assert!(summary(&resolved).split(' ').all(|route| route.starts_with('!')), "{fixed}: {new}");
+        }
+    }
+}

@@ -26,8 +26,11 @@ pub use self::configuration::{FILE_PROVIDER, TraefikConfig};
 use self::labels::Labels;
 use self::router::Router;
 pub(crate) use self::superseded::SupersededFrontends;
-use crate::error::error;
+use crate::error::{Result, error};
 use crate::{Declaration, Difference, ServiceInput, Severity, values};
+
+/// The subject of a difference that keeps all of a service's labels from taking effect.
+pub(crate) const LABELS: &str = "labels";
 
 /// Adds what the service's labels declare.
 pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, declaration: &mut Declaration) {
@@ -41,7 +44,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     if let Ok(Some(reason)) = exclusion {
         declaration.differences.push(Difference::new(
             Severity::Warning,
-            "labels",
+            LABELS,
             format!("they are not read: {reason}"),
         ));
         return;
@@ -59,6 +62,8 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     } else {
         valid = valid.and(http.finish());
     }
+    valid = valid.and(check_misspelt_sections(&labels, declaration));
+    valid = valid.and(routers.iter().find_map(|router| router.misspelt_rule.clone()).map_or(Ok(()), Err));
     if routers.is_empty() {
         routers = v1::read(service, labels, config);
     } else if let Some(key) = v1::restriction(&labels) {
@@ -74,7 +79,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     if let Err(error) = valid {
         // It cannot be told which router or middleware the label was meant for.
         if routers.is_empty() {
-            declaration.differences.push(Difference::new(Severity::Refused, "labels", &error));
+            declaration.differences.push(Difference::new(Severity::Refused, LABELS, &error));
             declaration.problems.push(("labels".to_owned(), error.to_string()));
         }
         routers.iter_mut().for_each(|router| router.fail(error.clone()));
@@ -82,6 +87,23 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     }
     add_routers(&routers, config, declaration);
     declaration.differences.extend(root.take_differences());
+}
+
+/// Reports labels such as `traefik.routers.NAME.rule`. Traefik skips them, unless they start with `traefik.http`: then it serves
+/// none of the service's routers, so a middleware in one must not be left out.
+fn check_misspelt_sections(labels: &Labels, declaration: &mut Declaration) -> Result<()> {
+    let mut result = Ok(());
+    for key in labels.values.keys().filter(|key| key.split('.').count() > 2 && !key.contains("frontend.")) {
+        if key.split('.').take(2).any(|part| matches!(part, "routers" | "middlewares" | "services")) {
+            let error = error!("its key does not start with \"traefik.http.\": correct or remove it");
+            let subject = format!("label traefik.{}", key.escape_debug());
+            declaration.differences.push(Difference::new(Severity::Refused, subject, &error));
+            if key.starts_with("http") && key.contains("middlewares") {
+                result = Err(labels.error(key, error));
+            }
+        }
+    }
+    result
 }
 
 fn add_routers(routers: &[Router], config: &TraefikConfig, declaration: &mut Declaration) {

@@ -20,6 +20,8 @@ pub(super) struct Router {
     /// In lower case.
     pub(super) entrypoints: Vec<String>,
     pub(super) errors: Vec<Error>,
+    /// It has no rule, but an unknown label that may be meant as one. It cannot block its requests, so other routers must.
+    pub(super) misspelt_rule: Option<Error>,
     pub(super) tls: Option<RouterTls>,
     pub(super) tls_source: Option<Tls>,
     pub(super) idle_timeout_seconds: Option<u32>,

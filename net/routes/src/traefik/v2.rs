@@ -38,8 +38,17 @@ impl Reader<'_> {
             }
         }
         let mut routers = Vec::new();
+        let has_rule = sections.iter().any(|(_, labels)| labels.values.contains_key("rule"));
+        let expects_rules = has_rule && self.config.provider.default_rule.is_none();
         for (name, labels) in sections {
-            routers.extend(self.router(&name, labels, extra.subtree(&format!("routers.{name}")), declaration));
+            let is_stray =
+                expects_rules && labels.values.contains_key("middlewares") && !labels.values.contains_key("rule");
+            let error = error!("its router has no rule: check the spelling of the router's name, or add a rule");
+            let error = is_stray.then(|| labels.error("middlewares", error));
+            for mut router in self.router(&name, labels, extra.subtree(&format!("routers.{name}")), declaration) {
+                router.errors.extend(error.clone());
+                routers.push(router);
+            }
         }
         for (_, unused) in ["routers", "services"].into_iter().flat_map(|key| extra.subtree(key).children()) {
             unused.warn("", "the labels below traefik.http define nothing of this name");
@@ -49,6 +58,7 @@ impl Reader<'_> {
 
     /// The router, and possibly a second one that blocks hosts.
     fn router(&self, name: &str, mut labels: Labels, extra: Labels, declaration: &Declaration) -> Vec<Router> {
+        let has_rule = labels.values.contains_key("rule");
         let defaulted = self.apply_default_rule(&mut labels);
         let rule = labels.values.get("rule").cloned().unwrap_or_default();
         let declared = labels.optional("rulesyntax", rule_parser::syntax);
@@ -75,6 +85,7 @@ impl Reader<'_> {
         ] {
             router.check(result);
         }
+        router.misspelt_rule = labels.finish().err().filter(|_| !has_rule && !router.middleware_names.is_empty());
         let blocker = (syntax == Syntax::Unknown).then(|| block_ambiguous_hosts(&mut router, &rule, &labels)).flatten();
         std::iter::once(router).chain(blocker).collect()
     }

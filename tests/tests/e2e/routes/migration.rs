@@ -68,13 +68,30 @@ fn traefiks_configuration_is_checked_imported_and_served() {
     assert_output(&skep(one, "route import --clear"), 1, &["shop.internal", "--force"]);
 
     let update = "service update -d --label-add traefik.http.routers.shop.middlewares=zip@file site_shop";
-    assert_output(&skep(one, update), 0, &["is not served", "zip@file"]);
+    assert_output(&skep(one, update), 1, &["would stop being served", "zip@file"]);
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("server.port", "server.prot")).unwrap();
+    assert_output(&one.skep(&["stack", "deploy", "-d", "-c", &file, "site"]), 1, &["would stop being served", "prot"]);
+    site.request(one, SHOP).assert(200, &[]);
+
+    site.run("service update -d --label-add traefik.enable=false site_shop");
+    let update = update.replace("-d", "-d --label-add traefik.enable=true");
+    assert_output(&skep(one, &update), 0, &["is not served", "zip@file"]);
     assert_output(&skep(one, "route check --format json"), 1, &["\"Served\":false"]);
     site.wait(one, SHOP, 503);
     let dynamic = lab.directory().join("dynamic.yml");
     fs::write(&dynamic, DYNAMIC.replace("login:", "zip: {compress: {}}, login:")).unwrap();
     site.run_with_file("route import --traefik-dynamic", &dynamic);
     site.wait(one, SHOP, 200);
+
+    // A later service of the same release may define a router's new middleware.
+    let more = "server.port=80\n        - traefik.http.routers.shop.middlewares=zip\n  zip: {image: whoami, deploy: \
+                {replicas: 0, labels: [traefik.enable=true, traefik.http.middlewares.zip.compress=true]}}";
+    let text = fs::read_to_string(&file).unwrap().replace("server.prot=80", more);
+    for text in [text.clone(), text.replace("=zip", "=gzip").replace(".zip.", ".gzip.")] {
+        fs::write(&file, text).unwrap();
+        one.skep(&["stack", "deploy", "-d", "-c", &file, "site"]).ok();
+        site.wait(one, SHOP, 200);
+    }
 }
 
 /// Only in `make test-all`.
