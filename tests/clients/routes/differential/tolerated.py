@@ -187,6 +187,9 @@ def real_client(d):
     client = [FRONT, *(entry for entry in re.findall("[^, ]+", chain) if entry != FRONT)][-1]
     is_client = d.is_in("(task|auth).x-real-ip|auth.x-forwarded-for") and d.ours == client
     is_scheme = d.field == "auth.x-forwarded-proto" and d.ours == d.case.header("x-forwarded-proto")
+    is_secure = d.case.header("x-forwarded-proto") == "https"
+    if d.field == "client.strict-transport-security":
+        return (d.theirs if is_secure else d.ours) is None and d.case.header("x-forwarded-proto")
     return is_client or is_scheme or is_rate_difference(d)
 
 
@@ -245,6 +248,8 @@ def proxy_authorization(d):
 
 @rule
 def expect(d):
+    if d.field == "client:interim":
+        return "client.x-page" in d.skep and (d.theirs, d.ours) == ([(100, None)], [])
     if d.theirs is None:
         return d.field == "task.expect" and d.case.protocol == "h2"
     return d.ours is None and (d.field == "auth.expect" or d.field == "task.expect" and d.case.site.uses("buffering"))
@@ -340,7 +345,8 @@ def held_responses(d):
         if is_proxied and d.case.protocol != "h2" and d.field == "client:interim":
             if d.ours == [entry for entry in d.theirs or [] if entry[0] == 100]:
                 return True
-        is_passed_on = d.field == "client:interim" and not d.theirs or d.field == "client.link" and not d.ours
+        is_passed_on = d.field == "client:interim" and d.theirs == [it for it in d.ours if it[0] == 100]
+        is_passed_on = is_passed_on or d.field == "client.link" and not d.ours
         return is_passed_on and site.uses("buffering", "errors", "retry")
     has_length = d.field == "client.content-length" and d.theirs is None
     return site.uses("buffering") and (has_length or d.field == "client.x-sum" and d.ours is None)
