@@ -13,6 +13,7 @@ mod flat;
 mod load;
 mod report;
 mod service;
+mod template;
 mod version1;
 
 pub use files::{Entry, Reader};

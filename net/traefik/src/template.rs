@@ -1,0 +1,78 @@
+//! Fills in `{{ env "NAME" }}`, the only part of Go's templates that skep reads in dynamic files.
+
+use crate::flat::FILE_BYTES_MAX;
+
+/// `environment` has the `NAME=VALUE` of Traefik's service. An error quotes no value.
+pub(crate) fn render(text: &str, environment: &[String]) -> Result<String, String> {
+    let mut output = String::new();
+    for (mut rest, number) in text.split_inclusive('\n').zip(1..) {
+        let refuse = |reason: &str| {
+            format!(
+                "line {number} is a Go template {reason}: name a copy with the values filled in with --traefik-dynamic"
+            )
+        };
+        let is_comment = rest.trim_start().starts_with('#');
+        while let Some((literal, action)) = rest.split_once("{{") {
+            let Some((name, after)) = parse_action(action) else {
+                // In a comment, only a block can affect other lines.
+                if is_comment && !action.contains("end") {
+                    break;
+                }
+                return Err(refuse("other than {{ env \"NAME\" }}"));
+            };
+            let value =
+                environment.iter().rev().find_map(|it| it.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
+            // Traefik may have a value from its image, from the shell that deployed it, or from the swarm's templates.
+            if !is_comment && (value.is_empty() || value.contains("{{")) {
+                return Err(refuse(&format!("that needs {name}, for which Traefik's service has no fixed value")));
+            }
+            output.extend([literal, value]);
+            if output.len() > FILE_BYTES_MAX {
+                return Err("it is larger than 1 MiB with its variables filled in".to_owned());
+            }
+            rest = after;
+        }
+        output.push_str(rest);
+    }
+    Ok(output)
+}
+
+/// The variable's name, and the text after the action.
+fn parse_action(action: &str) -> Option<(&str, &str)> {
+    let (action, after) = action.split_once("}}")?;
+    let argument = action.trim().strip_prefix("env")?.strip_prefix([' ', '\t'])?.trim_start();
+    let name = ['"', '`'].into_iter().find_map(|quote| argument.strip_prefix(quote)?.strip_suffix(quote))?;
+    name.chars().all(|it| it.is_ascii_alphanumeric() || "_-.".contains(it)).then_some((name, after))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rendered(text: &str) -> Result<String, String> {
+        let large = format!("LARGE={}", "x".repeat(FILE_BYTES_MAX));
+        render(text, &["A=old", "A=a=1", "AB=b", "EMPTY=", "NODE={{.Node.ID}}", &large].map(str::to_owned))
+    }
+
+    #[test]
+    fn variables_are_filled_in_and_comments_need_none() {
+        let text = "x: {{env \"A\"}}.{{ env `AB` }}\r\n# {{ env `UNSET` }}backend\n# {{ .Name }}";
+        assert_eq!(rendered(text).unwrap(), "x: a=1.b\r\n# backend\n# {{ .Name }}");
+    }
+
+    #[test]
+    fn unknown_values_and_other_actions_are_refused() {
+        for (text, expected) in [
+            ("\n{{ env `UNSET` }}", "line 2 is a Go template that needs UNSET"),
+            ("{{ env `EMPTY` }}", "needs EMPTY"),
+            ("{{ env `NODE` }}", "needs NODE"),
+            ("{{ env `A` | default `b` }}", "other than"),
+            ("{{- env `A` }}", "other than"),
+            ("{{ env `A`", "other than"),
+            ("# {{ end }}", "other than"),
+            ("x{{ env `LARGE` }}", "larger than 1 MiB"),
+        ] {
+            assert!(rendered(text).unwrap_err().contains(expected), "{text}");
+        }
+    }
+}
