@@ -249,6 +249,7 @@ fn profiles_say_who_is_there() {
     assert!(!with(&["test".to_owned()]).services.contains_key("debug"));
     let needy = "services:\n  web: {image: a, depends_on: [debug]}\n  debug: {image: b, profiles: [debug]}\n";
     assert!(refused(needy).contains("undefined service debug (its profile is not active)"));
+    assert!(refused("services: {web: {image: a, depends_on: [traefik]}}").contains("remove the dependency"));
 }
 
 #[test]
