@@ -22,14 +22,15 @@ impl Resolved {
             let causes = causes.iter().take(CAUSES_SHOWN_MAX).map(|it| format!("{}: {}", it.subject, it.message));
             Some(format!(
                 "route {} of service {service} would stop being served, or lose its protection: {}. Correct the labels, or \
-                 first remove that router or set traefik.enable=false",
+                 first remove that router or set traefik.enable=false. To rename or move a middleware, define the new one \
+                 first, and remove the old one when no router uses it",
                 route.matcher,
                 Vec::from_iter(causes).join("; ")
             ))
         })
     }
 
-    /// A served route that the service `id` loses or blocks in `after`, and the name of the route's service.
+    /// A served route that the service `id` loses, blocks or fails to take over in `after`, and the name of the route's service.
     fn broken_route(&self, after: &Self, id: &str) -> Option<(&str, &Route)> {
         let was_refused = |new: &Route| self.routes_of(id).any(|old| old.error.is_some() && old.matcher == new.matcher);
         let refused = Vec::from_iter(after.routes_of(id).filter(|it| it.error.is_some() && !was_refused(it)));
@@ -45,9 +46,17 @@ impl Resolved {
                 new.host == old.matcher.host && new.path == old.matcher.path && (overrides || is_lost(old))
             })
         };
+        // A router that moves to this service may arrive without its middlewares, or with a rule that cannot be read.
+        let may_hide_route = self.routes_of(id).next().is_none() || after.problems.iter().any(|it| it.service_id == id);
+        let may_have_moved = |old: &Route| {
+            let is_same = |new: &Route| new.matcher.host == old.matcher.host && new.matcher.path == old.matcher.path;
+            after.routes_of(id).any(is_same)
+                || (may_hide_route && !after.services.iter().flat_map(|it| &it.routes).any(is_same))
+        };
         self.services.iter().find_map(|service| {
             let mut served = service.routes.iter().filter(|it| it.error.is_none());
-            let route = served.find(|old| (service.service_id == id && is_lost(old)) || is_blocked(old))?;
+            let route = served
+                .find(|old| ((service.service_id == id || may_have_moved(old)) && is_lost(old)) || is_blocked(old))?;
             Some((service.service_name.as_str(), route))
         })
     }

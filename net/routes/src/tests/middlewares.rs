@@ -20,7 +20,6 @@ fn an_option_that_cannot_be_applied_refuses_the_router() {
         ("forwardauth", "address=https://b.com tls.cert=x", "tls.cert"),
         ("inflightreq", "amount=1 sourcecriterion.requesthost=true sourcecriterion.requestheadername=a", "only one"),
         ("ipallowlist", "sourcerange=::1 ipstrategy.dept=1", "dept"),
-        ("ipallowlist", "sourcerange=::1 rejectstatuscode=101", "status"),
         ("ratelimit", "average=1 redis.endpoints=a", "redis"),
         ("stripprefixregex", "regex=(", "regular expression"),
     ] {

@@ -233,6 +233,8 @@ fn a_rule_is_read_in_one_syntax_and_ambiguous_hosts_are_blocked() {
         ("HostRegexp(`a.b`) && Path(`/x`, `/y`)", "default", "a.b/x a.b/y"),
         ("HostRegexp(`a.b`)", "v2", "a.b"),
         ("HostRegexp(`a.b`)", "v3", "~a.b"),
+        ("HostRegexp(`a.b`)", "V3", "~a.b"),
+        ("HostRegexp(`a.b`)", "3", "~a.b"),
         ("HostRegexp(`a.b`) || Host(`c`)", "", "!~a.b a.b c"),
         ("Host(`c`) && !HostRegexp(`a.b`)", "", "!c !c"),
         ("HostRegexp(`.+`)", "", "~.+"),

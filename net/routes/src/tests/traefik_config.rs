@@ -300,3 +300,51 @@ fn a_misspelt_key_that_traefik_rejects_leaves_no_open_router() {
         }
     }
 }
+
+#[test]
+fn a_mistyped_label_is_a_breakage_when_its_router_moves_to_another_service() {
+    for fixed in [String::new(), format!("{PORTS}; providers.swarm.exposedbydefault=false")] {
+        let before = resolve(&fixed, "", GUARDED);
+        for (old, new, is_broken) in [
+            ("r.rule", "r.rul", true),
+            ("admin.middlewares", "amdin.middlewares", true),
+            ("R.admin.middlewares", "routers.admin.middlewares", true),
+            ("enable", "enabel", !fixed.is_empty()),
+            ("a.com", "b.com", false),
+            ("=80", "=80; R.new.rule=Host(`b.com`); R.new.middlewares=later", false),
+        ] {
+            let after = resolve_in(Context::default(), &fixed, "", &["", &GUARDED.replace(old, new)]);
+            assert_eq!(before.breakage_in(&after).is_some(), is_broken, "{fixed}: {new}");
+        }
+    }
+}
+
+#[test]
+fn invalid_values_that_release_0_2_0_ignored_only_warn() {
+    let auth = "; M.m.forwardauth.address=https://b.com";
+    for (option, more) in [
+        ("compress.minresponsebodybytes=-1", ""),
+        ("headers.sslproxyheaders=X-Forwarded-Proto:https", ""),
+        ("headers.hostsproxyheaders=[X-Forwarded-Host]", ""),
+        ("headers.addvaryheader=yes", ""),
+        ("headers.forcestsheader=yes", ""),
+        ("forwardauth.trustforwardheader=yes", auth),
+        ("forwardauth.preservelocationheader=yes", auth),
+        ("forwardauth.maxresponsebodysize=1MB", auth),
+        ("ipallowlist.rejectstatuscode=x", "; M.m.ipallowlist.sourcerange=::1"),
+    ] {
+        let resolved = resolve("", "", &format!("{ROUTER}; R.r.middlewares=m; M.m.{option}{more}"));
+        assert_eq!(summary(&resolved), "Https:a.com", "{option}");
+        assert_eq!(routes(&resolved)[0].protection().is_empty(), more.is_empty(), "{option}");
+        assert_mentions(&report(&resolved, Severity::Warning), "its default applies");
+    }
+}
+
+#[test]
+fn version_1_lists_its_ssl_proxy_headers_in_one_label() {
+    let labels =
+        "frontend.rule=Host:a.com; frontend.headers.stsSeconds=9; frontend.headers.sslProxyHeaders=A:https||B:on";
+    let resolved = resolve("", "", labels);
+    let steps = &routes(&resolved)[0].middlewares[..];
+    assert!(matches!(steps, [Middleware::HttpsHeaders { indicators, .. }] if indicators.len() == 2), "{steps:?}");
+}

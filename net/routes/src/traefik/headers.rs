@@ -27,7 +27,7 @@ const SECURITY_VALUES: [(&str, &str); 7] = [
 type Pairs = Vec<(String, String)>;
 
 pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
-    let indicators = custom(&options.subtree("sslproxyheaders"))?;
+    let indicators = options.or_default("sslproxyheaders", |it, key| custom(&it.subtree(key)));
     let (hosts, redirect) = (allowed_hosts(options)?, ssl_redirect(options)?);
     if redirect.is_some() && !indicators.is_empty() {
         options.warn("sslproxyheaders", "sslredirect reads only X-Forwarded-Proto, from --proxy-trusted-from");
@@ -37,7 +37,7 @@ pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
     let pins = options.optional("publickey", policy)?.map(|value| ("public-key-pins".to_owned(), value));
     let mut over_https = Vec::from_iter(pins.filter(|_| is_production));
     let sts = strict_transport_security(options)?.filter(|_| is_production);
-    if options.flag("forcestsheader")? {
+    if options.or_default("forcestsheader", Labels::flag) {
         always.extend(sts);
     } else {
         over_https.extend(sts);
@@ -60,7 +60,7 @@ pub(super) fn headers(options: &mut Labels) -> Result<Vec<Middleware>> {
 
 fn allowed_hosts(options: &mut Labels) -> Result<Option<Middleware>> {
     let hosts = options.list("allowedhosts", values::header_value)?;
-    let headers = options.list("hostsproxyheaders", values::header_name)?;
+    let headers = options.or_default("hostsproxyheaders", |it, key| it.list(key, values::header_name));
     Ok((!hosts.is_empty()).then_some(Middleware::AllowedHosts { hosts, headers }))
 }
 
@@ -119,7 +119,10 @@ fn cors(options: &mut Labels) -> Result<Option<Middleware>> {
     cors.preflight.extend(list_header("access-control-allow-methods")?);
     cors.preflight.extend(max_age.map(|seconds| ("access-control-max-age".to_owned(), seconds.to_string())));
     let is_used = cors != Cors::default();
-    if options.optional("addvaryheader", values::boolean)?.is_some_and(|adds| adds != is_used) {
+    if options
+        .or_default("addvaryheader", |it, key| it.optional(key, values::boolean))
+        .is_some_and(|adds| adds != is_used)
+    {
         options.warn("addvaryheader", "Vary: Origin is added exactly if another CORS option is set");
     }
     Ok(is_used.then_some(Middleware::Cors(cors)))

@@ -139,6 +139,15 @@ impl Labels {
         value.map(|value| parse(&value).map_err(|error| self.error(key, error))).transpose()
     }
 
+    /// Reads an option whose default admits no more clients. An invalid value only warns, since release 0.2.0 served it.
+    pub(super) fn or_default<T: Default>(&mut self, key: &str, read: impl FnOnce(&mut Self, &str) -> Result<T>) -> T {
+        read(self, key).unwrap_or_else(|error| {
+            self.remove(key);
+            self.warn(key, format!("its default applies until you correct it: {error}"));
+            T::default()
+        })
+    }
+
     pub(super) fn required<T>(&mut self, key: &str, parse: impl FnOnce(&str) -> Result<T>) -> Result<T> {
         self.optional(key, parse)?.ok_or_else(|| error!("{} is missing or empty", self.name(key)))
     }

@@ -13,7 +13,7 @@ pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Rule> {
 pub(super) fn syntax(text: &str) -> Result<Syntax> {
     match text {
         "v2" => Ok(Syntax::Templates),
-        "v3" => Ok(Syntax::Regexes),
+        "v3" | "V3" | "3" => Ok(Syntax::Regexes),
         "default" => Ok(Syntax::Unknown),
         _ => bail!("{text:?} is neither v2 nor v3"),
     }

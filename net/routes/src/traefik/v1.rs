@@ -136,9 +136,12 @@ fn rename_old_labels(frontend: &mut Labels) -> Result<()> {
             return Err(frontend.error(old, error!("{new} is set too: remove one")));
         }
     }
-    for key in ["headers.customrequestheaders", "headers.customresponseheaders"] {
-        let headers: Option<Vec<_>> =
-            frontend.optional(key, |text| text.split("||").map(values::header_line).collect())?;
+    let read = |labels: &mut Labels, key: &str| -> Result<Option<Vec<_>>> {
+        labels.optional(key, |text| text.split("||").map(values::header_line).collect())
+    };
+    for key in ["headers.customrequestheaders", "headers.customresponseheaders", "headers.sslproxyheaders"] {
+        let headers =
+            if key == "headers.sslproxyheaders" { frontend.or_default(key, read) } else { read(frontend, key)? };
         frontend.values.extend(
             headers.into_iter().flatten().map(|(name, value)| (format!("{key}.{}", name.to_ascii_lowercase()), value)),
         );

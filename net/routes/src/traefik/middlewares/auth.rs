@@ -17,11 +17,11 @@ pub(super) fn forward_auth(options: &mut Labels) -> Result<Middleware> {
         response_headers: options.list("authresponseheaders", values::header_name)?,
         response_headers_regex: options.optional("authresponseheadersregex", go_regex)?,
         response_cookies: options.list("addauthcookiestoresponse", values::cookie_name)?,
-        trust_front: options.flag("trustforwardheader")?,
+        trust_front: options.or_default("trustforwardheader", Labels::flag),
         preserve_method: options.flag("preserverequestmethod")?,
-        resolve_location: !options.flag("preservelocationheader")?,
+        resolve_location: !options.or_default("preservelocationheader", Labels::flag),
         max_body_bytes: options.flag("forwardbody")?.then_some(max_body),
-        max_response_bytes: size_limit(options, "maxresponsebodysize")?,
+        max_response_bytes: options.or_default("maxresponsebodysize", size_limit),
         sign_in_url: options.optional("authsigninurl", values::url_text)?,
     }))
 }

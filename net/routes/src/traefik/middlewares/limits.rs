@@ -8,7 +8,9 @@ use crate::{AllowList, BUFFERED_BODY_BYTES, IpStrategy, Middleware, RateLimit, R
 const FORBIDDEN: u16 = 403;
 
 pub(super) fn allow_list(options: &mut Labels) -> Result<Middleware> {
-    let status = options.optional("rejectstatuscode", |text| if text == "0" { Ok(FORBIDDEN) } else { status(text) })?;
+    let status = options.or_default("rejectstatuscode", |it, key| {
+        it.optional(key, |text| if text == "0" { Ok(FORBIDDEN) } else { status(text) })
+    });
     let status = status.unwrap_or(FORBIDDEN);
     let strategy = ip_strategy(options.subtree("ipstrategy"))?.unwrap_or_default();
     let networks = options.required("sourcerange", |text| list(text, values::network))?;

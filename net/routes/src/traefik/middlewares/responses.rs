@@ -35,7 +35,9 @@ pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
     let compression = Compression {
         included_types: options.list("includedcontenttypes", name)?,
         excluded_types: options.list("excludedcontenttypes", name)?,
-        min_bytes: options.optional("minresponsebodybytes", values::number)?.filter(|bytes| *bytes > 0),
+        min_bytes: options
+            .or_default("minresponsebodybytes", |it, key| it.optional(key, values::number))
+            .filter(|bytes| *bytes > 0),
         by_default: default == ["gzip"],
     };
     let allows_gzip = encodings.is_empty() || encodings.iter().any(|name| name == "gzip");
