@@ -112,7 +112,7 @@ fn forwarded_client(all: &HeaderMap, front: &FrontSettings) -> Result<Option<IpA
 }
 
 /// Some load balancers add the client's port, or brackets.
-fn parse_address(entry: &[u8]) -> Option<IpAddr> {
+pub(crate) fn parse_address(entry: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(entry).ok()?;
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let address = bare.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|it| it.ip()));

@@ -6,12 +6,14 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use http::header::{CONNECTION, HOST};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Body;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 
 use crate::body::ResponseBody;
+use crate::client_socket::ResetOnAbort;
 use crate::client_stream::{ClientStream, StreamControl};
 use crate::connection::Connection;
 use crate::handler;
@@ -23,9 +25,14 @@ use crate::limits::HEADER_BYTES;
 pub(crate) const MAX_HEADERS: usize = 256;
 
 /// Returns when the connection has ended or was upgraded. After `closing`, it takes no further request.
-pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, closing: impl Future<Output = ()>) {
+pub(crate) async fn serve(
+    stream: ClientStream,
+    connection: &Arc<Connection>,
+    reset: ResetOnAbort,
+    closing: impl Future<Output = ()>,
+) {
     let control = stream.control();
-    let service = service_fn(|request| Box::pin(respond(request, connection.clone(), control.clone())));
+    let service = service_fn(|request| Box::pin(respond(request, connection.clone(), control.clone(), reset.clone())));
     let mut serving = Builder::new()
         .title_case_headers(true)
         .max_headers(MAX_HEADERS)
@@ -47,7 +54,9 @@ async fn respond(
     request: Request<hyper::body::Incoming>,
     connection: Arc<Connection>,
     control: Arc<StreamControl>,
+    reset: ResetOnAbort,
 ) -> Result<Response<ResponseBody>, Infallible> {
+    let version = request.version();
     let mut request = request.map(Incoming::http1);
     // An absolute target overrules `Host` (RFC 9112, section 3.2.2). Several of those remain an error.
     if request.uri().scheme().is_some() && request.headers().get_all(HOST).iter().count() == 1 {
@@ -72,6 +81,9 @@ async fn respond(
     // The client may now send its body or omit it, so the start of its next request is unknown.
     if awaits_continue && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
+        reset.enable();
     }
     control.count_response();
     Ok(response)

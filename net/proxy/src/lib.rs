@@ -8,6 +8,7 @@
 
 mod access_log;
 mod body;
+mod client_socket;
 mod client_stream;
 mod condition;
 mod configuration;

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::access_log::AccessLog;
+use crate::client_socket::{ClientSocket, ResetOnAbort};
 use crate::client_stream::{ClientStream, Stream};
 use crate::configuration::Configuration;
 use crate::connection::Connection;
@@ -165,27 +166,29 @@ impl Server {
             addresses =
                 timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await.ok()?.ok()?.unwrap_or(addresses);
         }
+        let reset = ResetOnAbort::default();
         let stream: Box<dyn Stream> = match scheme {
-            Scheme::Http => Box::new(stream),
+            Scheme::Http => Box::new(ClientSocket::new(stream, &reset)),
             Scheme::Https => {
                 let acceptor = self.tls.acceptor(|| Some(stream.local_addr().ok()?.ip().to_canonical()));
-                let stream = timeout_at(deadline, acceptor.accept(stream)).await.ok()?.ok()?;
+                let stream =
+                    timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset))).await.ok()?.ok()?;
                 // The handshake is the whole response to TLS-ALPN-01.
                 (stream.get_ref().1.alpn_protocol() != Some(ACME_PROTOCOL)).then(|| Box::new(stream))?
             }
         };
         let connection = Arc::new(Connection::new(self.state.clone(), scheme, addresses, deadline, permit)?);
         let stream = timeout_at(deadline, ClientStream::open(stream, connection.clone())).await.ok()?.ok()?;
-        self.serve_requests(stream, &connection).await;
+        self.serve_requests(stream, &connection, reset).await;
         Some(())
     }
 
-    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>) {
+    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>, reset: ResetOnAbort) {
         let closing = Notify::new();
         let mut serving = if stream.is_http2() {
             http2::server::serve(stream, connection, closing.notified()).boxed()
         } else {
-            http1::serve(stream, connection, closing.notified()).boxed()
+            http1::serve(stream, connection, reset, closing.notified()).boxed()
         };
         let mut is_closing = false;
         loop {

@@ -1,12 +1,13 @@
 //! Identifies the sender of a request, for allow lists and limits.
 
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use skep_routes::{IpStrategy, RequestSource, contains_address};
 
 use super::Call;
+use crate::front::parse_address;
 use crate::headers::X_FORWARDED_FOR;
 
 /// One host usually has a whole /64.
@@ -18,7 +19,7 @@ pub(super) fn address(strategy: &IpStrategy, default: IpAddr, call: &Call<'_>) -
         default
     } else {
         let header = call.head.headers.get(X_FORWARDED_FOR).filter(|_| call.exchange.origin.is_trusted)?;
-        let mut entries = header.as_bytes().rsplit(|byte| *byte == b',').map(parse_entry);
+        let mut entries = header.as_bytes().rsplit(|byte| *byte == b',').map(<[u8]>::trim_ascii).map(parse_address);
         // The proxy has appended the front's address, unless a middleware has replaced the header.
         entries.next()?.filter(|last| *last == call.exchange.connection.client)?;
         match strategy.depth.checked_sub(1) {
@@ -27,12 +28,6 @@ pub(super) fn address(strategy: &IpStrategy, default: IpAddr, call: &Call<'_>) -
         }
     };
     Some(strategy.ipv6_subnet.map_or(address, |bits| ipv6_subnet(address, bits)))
-}
-
-fn parse_entry(entry: &[u8]) -> Option<IpAddr> {
-    let text = str::from_utf8(entry.trim_ascii()).ok()?;
-    let address = text.parse().or_else(|_| text.parse::<SocketAddr>().map(|socket| socket.ip()));
-    Some(address.ok()?.to_canonical())
 }
 
 fn ipv6_subnet(address: IpAddr, bits: u8) -> IpAddr {

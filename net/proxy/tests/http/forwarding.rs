@@ -115,6 +115,24 @@ async fn bodies_stream_both_ways_and_a_cut_response_stays_incomplete() {
 }
 
 #[tokio::test]
+async fn an_http_1_0_client_is_reset_only_if_its_response_is_cut() {
+    let proxy = Fixture::new([route("a.test", [])]).await;
+    let rest = "x".repeat(4 << 20);
+    let complete = format!("{:x}\r\n{rest}\r\n0\r\n\r\n", rest.len());
+    for (end, expected) in [("", Err(std::io::ErrorKind::ConnectionReset)), (&complete, Ok(rest.len() as u64))] {
+        let task = proxy.become_task("web").await;
+        let mut client = proxy.open("GET / HTTP/1.0\r\nHost: a.test\r\n\r\n").await;
+        let (mut server, _) = accept(&task).await;
+        write(&mut server, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n").await;
+        read_until(&mut client, "half").await;
+        let finish = async move { write(&mut server, end).await };
+        let mut sink = tokio::io::sink();
+        let (received, ()) = tokio::join!(soon(tokio::io::copy(&mut client, &mut sink)), finish);
+        assert_eq!(received.map_err(|error| error.kind()), expected);
+    }
+}
+
+#[tokio::test]
 async fn an_http2_response_that_is_reset_without_an_error_is_complete_only_if_it_has_ended() {
     let (data, headers, reset, settings, end_stream, end_headers) = (0, 1, 3, 4, 1, 4);
     let frame = |kind, flags, stream, payload: &[u8]| {

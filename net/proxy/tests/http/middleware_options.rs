@@ -20,6 +20,7 @@ async fn an_ip_strategy_reads_only_the_header_of_a_trusted_front() {
     for (strategy, chain, status) in [
         ("", "10.0.0.1", " 404 "),
         ("ipStrategy.depth=1", "10.0.0.1", " 200 "),
+        ("ipStrategy.depth=1", "[::ffff:10.0.0.1]", " 200 "),
         ("ipStrategy.depth=1", "10.0.0.1, 192.0.2.1", " 404 "),
         ("ipStrategy.depth=2", "10.0.0.1:80, 192.0.2.1", " 200 "),
         ("ipStrategy.depth=2", "10.0.0.1", " 404 "),
