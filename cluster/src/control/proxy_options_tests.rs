@@ -104,6 +104,22 @@ async fn acme_credentials_are_never_shared_with_a_service_route_or_backup_target
 }
 
 #[tokio::test]
+async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
+    let (control, _) = control().await;
+    for (name, message) in [("lost", ""), ("left", Node::LEFT_MESSAGE)] {
+        let description = NodeDescription { hostname: name.into(), level: ROUTES_SINCE, ..NodeDescription::default() };
+        let mut node = Node { id: name.into(), description: Some(description), ..Node::default() };
+        node.status.state = NodeState::Down;
+        node.status.message = message.into();
+        control.store.propose(vec![create(node)]).await.unwrap();
+    }
+    let proxy = ProxySpec { enabled: true, http_port: 8008, ..ProxySpec::default() };
+    super::routes_tests::set_proxy(&control, proxy).await.unwrap();
+    let warnings = super::routes_tests::list(&control).await.warnings;
+    assert!(warnings.iter().any(|warning| warning.starts_with("node lost: down")), "{warnings:?}");
+}
+
+#[tokio::test]
 async fn options_that_would_stop_an_old_proxy_are_refused() {
     let (control, _) = control().await;
     let description = Some(NodeDescription { level: ROUTES_SINCE, ..NodeDescription::default() });

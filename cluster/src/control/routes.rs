@@ -177,6 +177,16 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
                 .to_owned(),
         );
     }
+    // A proxy outlives its agent, and its node's connection to the managers.
+    let lost = view.nodes().values().filter(|node| node.is_down() && !node.has_left() && node.supports_routes());
+    let lost = lost.filter(|node| is_selected(node)).map(|node| node.hostname()).collect_vec();
+    if !lost.is_empty() {
+        warnings.push(format!(
+            "{}: down, but a proxy there may still serve with old routes, passwords and allow lists: \
+             reconnect its agent, or stop the machine and run `skep node rm`",
+            list_names("node", lost)
+        ));
+    }
     warnings
 }
 
