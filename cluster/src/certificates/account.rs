@@ -7,9 +7,9 @@ use super::driver::{Driver, Interrupted};
 use super::failure::{Failure, is_account_lost};
 use super::plan::after;
 use super::settings::AcmeSettings;
-use crate::api::{BoundAccount, RouteAuthority};
-use crate::executor::{AcmeAccount, AcmeError};
-use crate::store::{create, update};
+use crate::api::{BoundAccount, RouteAuthority, StoreAction};
+use crate::executor::{AccountBinding, AcmeAccount, AcmeError, AcmeServer};
+use crate::store::{View, create, update};
 
 /// A younger account is never replaced. Let's Encrypt allows ten registrations in three hours.
 const ACCOUNT_AGE_MIN: Duration = Duration::from_mins(30);
@@ -28,34 +28,33 @@ impl Driver {
         if let Some((_, error)) = last_failure.as_ref().filter(|(failed, _)| *failed > began) {
             return Err(failure(error.clone()).into());
         }
-        let call = match &binding {
-            Some(binding) => self.client()?.create_bound_account(&settings.server, &settings.email, binding),
-            None => self.client()?.create_account(&settings.server, &settings.email),
-        };
-        let created = self.request(call).await;
+        let created = self.register(&settings.server, &settings.email, binding.as_ref()).await;
         let created = created.inspect_err(|error| *last_failure = Some((self.env.clock.instant(), error.clone())));
         let account = created.map_err(failure)?;
-        let bound = binding.map(|it| BoundAccount { account_url: account.url.clone(), key_id: it.key_id });
         // A conflict with a pause or with `route retry` must not lose the account.
         loop {
+            let actions = store_account(&self.store.view(), &account, &settings.email, binding.as_ref());
             let stored = self.stored_account(settings);
             if !stored.account_url.is_empty() {
                 return Ok(credentials(&stored, settings));
             }
-            let authority = RouteAuthority {
-                id: settings.server.directory.clone(),
-                meta: stored.meta,
-                key_der: account.key_der.clone(),
-                account_url: account.url.clone(),
-                email: settings.email.clone(),
-                ..RouteAuthority::default()
-            };
-            let mut actions = vec![if stored.meta.is_some() { update(authority) } else { create(authority) }];
-            actions.extend(bound.clone().map(|it| self.store.view().put_record(&settings.server.directory, it)));
             if self.commit(actions).await.is_ok() {
                 return Ok(account);
             }
         }
+    }
+
+    pub(super) async fn register(
+        &self,
+        server: &AcmeServer,
+        email: &str,
+        binding: Option<&AccountBinding>,
+    ) -> Result<AcmeAccount, AcmeError> {
+        let call = match binding {
+            Some(binding) => self.client()?.create_bound_account(server, email, binding),
+            None => self.client()?.create_account(server, email),
+        };
+        self.request(call).await
     }
 
     /// The failure for a request's error. If the account is lost, the next job registers a new one.
@@ -112,6 +111,28 @@ impl Driver {
         let view = self.store.view();
         view.route_authorities().get(&settings.server.directory).map(|found| (**found).clone()).unwrap_or_default()
     }
+}
+
+/// The actions that make this the account of its directory.
+pub(super) fn store_account(
+    view: &View,
+    account: &AcmeAccount,
+    email: &str,
+    binding: Option<&AccountBinding>,
+) -> Vec<StoreAction> {
+    let directory = &account.server.directory;
+    let authority = RouteAuthority {
+        id: directory.clone(),
+        meta: view.route_authorities().get(directory).and_then(|stored| stored.meta),
+        key_der: account.key_der.clone(),
+        account_url: account.url.clone(),
+        email: email.to_owned(),
+        ..RouteAuthority::default()
+    };
+    let mut actions = vec![if authority.meta.is_some() { update(authority) } else { create(authority) }];
+    let bound = binding.map(|it| BoundAccount { account_url: account.url.clone(), key_id: it.key_id.clone() });
+    actions.extend(bound.map(|it| view.put_record(directory, it)));
+    actions
 }
 
 fn credentials(stored: &RouteAuthority, settings: &AcmeSettings) -> AcmeAccount {

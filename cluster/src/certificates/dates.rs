@@ -4,6 +4,7 @@
 use skep_common::duration::SECOND_NS;
 
 use super::bundle::renewal_time_ns;
+use super::settings::AcmeSettings;
 use crate::api::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
 use crate::store::{View, update};
 
@@ -17,8 +18,11 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<It
     };
     let certificates = view.route_certificates().values().filter_map(move |record| {
         let error_ns = error_ns(record.meta)?;
+        // If only the wrong clock made a renewal due, no attempt follows that would clear its error.
+        let is_current = record.renew_at_ns > now_ns
+            && AcmeSettings::from_view(view).is_some_and(|settings| settings.server.directory == record.issuer);
         Some(update(RouteCertificate {
-            backoff: shift_backoff(record.backoff.as_ref(), error_ns),
+            backoff: shift_backoff(record.backoff.as_ref().filter(|_| !is_current), error_ns),
             check_renewal_at_ns: shift(record.check_renewal_at_ns, error_ns),
             ordered_at_ns: record.ordered_at_ns.min(now_ns),
             renew_at_ns: record.renew_at_ns.min(renewal_time_ns(record.valid_from_ns, record.expires_at_ns, now_ns)),

@@ -5,7 +5,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use super::bundle::{Bundle, parse_bundle};
 use super::driver::record_of;
-use super::spares;
+use super::{spares, withdrawn};
 use crate::api::{
     CertificateImport, ImportCertificateRequest, ImportCertificateResponse, RouteCertificate, StoreAction,
 };
@@ -51,6 +51,9 @@ pub(super) fn decide(
     };
     if is_as_good(&stored) || spares::of(view, &stored.id).iter().any(is_as_good) {
         return respond(CertificateImport::Unchanged, "", Vec::new());
+    }
+    if withdrawn::contains(view, &bundle.certificate.chain_pem) {
+        return skip("its key was withdrawn by \"skep route renew\", so the host needs a new certificate");
     }
     let mut record = stored.clone();
     bundle.install(&mut record, directory, now_ns);

@@ -22,6 +22,7 @@ mod settings;
 mod spares;
 #[cfg(test)]
 mod tests;
+mod withdrawn;
 mod x509;
 
 use std::sync::Arc;
@@ -121,8 +122,8 @@ pub(crate) async fn retry(store: &dyn Store, host: &str) -> Result<(), Error> {
     .await
 }
 
-fn sha256_base64url(text: &str) -> String {
-    URL_SAFE_NO_PAD.encode(digest(&SHA256, text.as_bytes()))
+fn sha256_base64url(data: &(impl AsRef<[u8]> + ?Sized)) -> String {
+    URL_SAFE_NO_PAD.encode(digest(&SHA256, data.as_ref()))
 }
 
 fn end_delay(backoff: CertificateBackoff) -> CertificateBackoff {

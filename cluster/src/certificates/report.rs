@@ -14,7 +14,7 @@ use super::plan::current_backoff;
 use super::reuse::{Source, find_source, wildcard_above};
 use super::settings::AcmeSettings;
 use super::spares;
-use crate::api::{BoundAccount, CertificateBackoff, DnsChallenge, RouteAuthority};
+use crate::api::{BoundAccount, CertificateBackoff, DnsChallenge, RetiredAccount, RouteAuthority};
 use crate::routes::secrets::{find_secret, secret_data};
 use crate::store::View;
 
@@ -101,6 +101,9 @@ pub(crate) fn warnings(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) 
     let mut warnings = Vec::from_iter(left.next().map(|DnsChallenge { name, error, .. }| {
         let more = Some(left.count()).filter(|count| *count > 0).map(|count| format!(" and {count} more"));
         format!("cannot remove the TXT record {name}{}; the leader tries for a day: {error}", more.unwrap_or_default())
+    }));
+    warnings.extend(view.records::<RetiredAccount>().map(|(url, _)| {
+        format!("the replaced ACME account {url} is still active: run `skep route renew --all --new-account` with its directory")
     }));
     if let Some(settings) = AcmeSettings::from_view(view) {
         warnings.extend(settings.is_staging.then(|| staging_warning(view, hosts, &settings, now_ns)));

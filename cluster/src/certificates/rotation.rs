@@ -9,24 +9,28 @@ use std::time::Duration;
 use skep_routes::{Resolved, Tls};
 use tonic::{Request, Response, Status};
 
+use super::account::store_account;
+use super::binding::configured_binding;
 use super::driver::{Driver, record_of};
 use super::failure::{Failure, is_account_lost};
 use super::order::PROXY_TIMEOUT;
 use super::plan::after;
 use super::report::renewal_obstacle;
 use super::settings::{AcmeSettings, acme_server};
-use super::{Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error};
+use super::{
+    Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error, withdrawn,
+};
 use crate::api::route_keys_server::RouteKeys;
 use crate::api::{
     DeactivateAcmeAccountRequest, ImportCertificateRequest, ImportCertificateResponse, ListRouteKeysRequest,
-    ListRouteKeysResponse, ObjectKind, RotateRouteCaRequest, RouteAuthority, RouteCertificate, RouteKey,
-    RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
+    ListRouteKeysResponse, ObjectKind, RetiredAccount, RotateRouteCaRequest, RouteAuthority, RouteCertificate,
+    RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
 };
 use crate::env::AgentEnv;
 use crate::error::Error;
 use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
 use crate::routes::RouteResolver;
-use crate::store::{Store, View, remove, update};
+use crate::store::{Store, View, remove, remove_record, update};
 
 /// When a revoked certificate is renewed if the client is interrupted. It leaves the client time to replace the account first.
 const REVOKED_RENEWAL_DELAY: Duration = Duration::from_mins(5);
@@ -76,6 +80,69 @@ impl KeyRotation {
         }
     }
 
+    /// Puts a new account in the place of `old`, which becomes a [`RetiredAccount`]. So an interruption stops no orders.
+    async fn replace_account(&self, view: &View, old: &AcmeAccount) -> Result<(), Error> {
+        let refuse = |reason: String| {
+            Error::conflict(format!("it stays in use, because a new one cannot be registered: {reason}"))
+        };
+        let (directory, binding) = (&old.server.directory, configured_binding(view).map_err(refuse)?);
+        let stored_email = view.route_authorities().get(directory).map(|it| it.email.clone());
+        let email = AcmeSettings::from_view(view).map(|it| it.email).or(stored_email).unwrap_or_default();
+        let created = self.driver.register(&old.server, &email, binding.as_ref()).await;
+        let new = created.map_err(|error| refuse(Failure::registration(error, binding.is_some()).message))?;
+        let has_records = spares::are_supported(view);
+        if !has_records && new.url != old.url {
+            self.deactivate(old).await?;
+        }
+        decide_and_commit(&*self.driver.store, |view| {
+            let mut actions = store_account(view, &new, &email, binding.as_ref());
+            // A server that has lost its data may assign the same URL again.
+            if let Some(stored) = view.route_authorities().get(directory)
+                && has_records
+                && !stored.account_url.is_empty()
+                && stored.account_url != new.url
+            {
+                let retired = RetiredAccount { account: Some(RouteAuthority::clone(stored)) };
+                actions.push(view.put_record(&stored.account_url, retired));
+            }
+            actions
+        })
+        .await
+    }
+
+    /// Deactivates the retired accounts of the swarm's directory. One failure does not stop the others.
+    async fn deactivate_retired_accounts(&self) -> Result<(), Error> {
+        let view = self.driver.store.view();
+        let (server, mut result) = (configured_server(&view), Ok(()));
+        let retired: Vec<RouteAuthority> = view
+            .records::<RetiredAccount>()
+            .filter_map(|(_, it)| it.account.clone())
+            .filter(|it| it.id == server.directory)
+            .collect();
+        for stored in retired {
+            let url = &stored.account_url;
+            let account = AcmeAccount { server: server.clone(), url: url.clone(), key_der: stored.key_der.clone() };
+            if let Err(error) = self.deactivate(&account).await {
+                result = Err(Error::conflict(format!(
+                    "{url} is replaced, but still active: {error}; run the command again"
+                )));
+                continue;
+            }
+            decide_and_commit(&*self.driver.store, |view| {
+                Vec::from_iter(view.record::<RetiredAccount>(url).map(|_| remove_record::<RetiredAccount>(url)))
+            })
+            .await?;
+        }
+        result
+    }
+
+    async fn deactivate(&self, account: &AcmeAccount) -> Result<(), Error> {
+        match self.driver.request(async { self.driver.client()?.deactivate_account(account).await }).await {
+            Err(error) if is_account_lost(&error) => Ok(()),
+            result => result.map_err(acme_error),
+        }
+    }
+
     fn resolve(&self, view: &View) -> Arc<Resolved> {
         self.resolver.lock().unwrap_or_else(PoisonError::into_inner).resolve(view)
     }
@@ -100,7 +167,8 @@ impl RouteKeys for KeyRotation {
         let request = request.into_inner();
         self.commit(|view| {
             let (host, mut record) = (&request.host, record_of(view, &request.host));
-            let mut actions = Vec::from_iter(spares::discard(view, host));
+            let mut actions = withdrawn::add(view, host, self.driver.env.clock.now_ns());
+            actions.extend(spares::discard(view, host));
             if find_record(view, &request).is_none() {
                 // The key may have become a spare since the client listed it.
                 if !spares::of(view, host).iter().any(|spare| fingerprint(&spare.chain_pem) == request.fingerprint) {
@@ -130,6 +198,8 @@ impl RouteKeys for KeyRotation {
             let reason = "a staging directory cannot replace this certificate: first change --acme-directory";
             return Err(Error::conflict(reason).into());
         }
+        // First, because a revocation can take effect without a response.
+        self.commit(|view| withdrawn::add(view, &request.host, now_ns)).await?;
         let is_revocable = spares::is_valid_acme(&record, now_ns);
         if is_revocable {
             self.revoke(&view, &record).await?;
@@ -171,22 +241,15 @@ impl RouteKeys for KeyRotation {
     }
 
     async fn deactivate_acme_account(&self, request: Request<DeactivateAcmeAccountRequest>) -> Reply {
-        let (url, view, driver) = (request.into_inner().account_url, self.linearizable_view().await?, &self.driver);
-        let Some(account) = current_account(&view).filter(|account| account.url == url) else {
-            return Ok(Response::new(RouteKeyResponse {}));
+        let url = request.into_inner().account_url;
+        let _registration = self.driver.registration.lock().await;
+        let view = self.linearizable_view().await?;
+        let replaced = match current_account(&view).filter(|account| account.url == url) {
+            Some(account) => self.replace_account(&view, &account).await,
+            None => Ok(()),
         };
-        match driver.request(async { driver.client()?.deactivate_account(&account).await }).await {
-            Err(error) if is_account_lost(&error) => {}
-            result => result.map_err(acme_error)?,
-        }
-        self.commit(|view| {
-            let stored = view.route_authorities().get(&account.server.directory).filter(|it| it.account_url == url);
-            Vec::from_iter(
-                stored
-                    .map(|it| update(RouteAuthority { id: it.id.clone(), meta: it.meta, ..RouteAuthority::default() })),
-            )
-        })
-        .await
+        replaced.and(self.deactivate_retired_accounts().await)?;
+        Ok(Response::new(RouteKeyResponse {}))
     }
 
     async fn import_certificate(&self, request: Request<ImportCertificateRequest>) -> Reply<ImportCertificateResponse> {

@@ -51,6 +51,8 @@ record_bodies! {
     SpareCertificates "spare-certificates",
     BoundAccount "bound-account",
     DnsChallenge "dns-challenge",
+    RetiredAccount "retired-account",
+    WithdrawnKey "withdrawn-key",
 }
 
 fn record_id<T: RecordBody>(key: &str) -> String {

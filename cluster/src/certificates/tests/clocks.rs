@@ -45,6 +45,21 @@ async fn an_idle_leader_replaces_an_internal_certificate_from_the_future() {
     swarm.assert_trusted(HOST, HOST, &root_ca(&swarm.store, &*swarm.clock).await.unwrap());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_renewal_that_only_a_wrong_clock_made_due_leaves_no_error() {
+    let (swarm, clock) = a_year_ahead("acme").await;
+    clock.set_ahead(0);
+    swarm.lead(10).await;
+    clock.set_ahead(YEAR_NS);
+    swarm.server().error = Some(AcmeError::Untrusted("expired".into()));
+    swarm.lead(10).await;
+    assert!(swarm.error().contains("not trusted"), "{}", swarm.error());
+    swarm.server().error = None;
+    clock.set_ahead(0);
+    swarm.lead(HOUR).await;
+    swarm.assert_issued(1);
+}
+
 #[test]
 fn a_root_is_valid_whatever_the_clock_showed() {
     let real_ns = 57 * YEAR_NS;

@@ -7,10 +7,11 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 use time::{Duration, OffsetDateTime};
 use tonic::{Request, Status};
 
+use super::rotation::{issued, list};
 use super::{DAY, Fixture, HOST};
 use crate::api::CertificateImport::{Imported, Refused, Skipped, Unchanged};
 use crate::api::route_keys_server::RouteKeys;
-use crate::api::{ImportCertificateRequest, ImportCertificateResponse};
+use crate::api::{ImportCertificateRequest, ImportCertificateResponse, RouteKeyRequest};
 use crate::certificates::KeyRotation;
 use crate::env::{AgentEnv, SeededRng};
 use crate::model::Service;
@@ -108,4 +109,31 @@ async fn an_import_replaces_the_internal_certificate_of_a_router_without_a_resol
     swarm.lead(10).await;
     let record = swarm.record(HOST);
     assert_eq!(record.chain_pem + &record.key_pem, pem);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_restores_no_revoked_or_replaced_key() {
+    for revoke in [false, true] {
+        let (swarm, service, _) = issued("acme").await;
+        let pem = certificate(&swarm, "CA", -10..80);
+        assert_eq!(import(&swarm, WILDCARD, &pem).await.unwrap().outcome(), Imported);
+        let key = list(&service).await.keys.into_iter().find(|key| key.host == WILDCARD).unwrap();
+        let request = Request::new(RouteKeyRequest { host: key.host, fingerprint: key.fingerprint });
+        if revoke {
+            service.revoke_route_key(request).await.unwrap();
+        } else {
+            service.renew_route_key(request).await.unwrap();
+            assert_eq!(import(&swarm, WILDCARD, &pem).await.unwrap().outcome(), Skipped);
+        }
+        assert_eq!(import(&swarm, "other.example.com", &pem).await.unwrap().outcome(), Skipped);
+
+        // Traefik renews with the same key.
+        let key = KeyPair::from_pem(&pem[pem.find("-----BEGIN PRIVATE").unwrap()..]).unwrap();
+        let mut params = CertificateParams::new([WILDCARD.to_owned()]).unwrap();
+        params.not_before = OffsetDateTime::UNIX_EPOCH + Duration::nanoseconds(swarm.clock.now_ns());
+        params.not_after = params.not_before + Duration::days(90);
+        let renewed = params.self_signed(&key).unwrap().pem() + &key.serialize_pem();
+        assert_eq!(import(&swarm, WILDCARD, &renewed).await.unwrap().outcome(), Skipped);
+        assert_eq!(import(&swarm, WILDCARD, &certificate(&swarm, "CA", -1..89)).await.unwrap().outcome(), Imported);
+    }
 }

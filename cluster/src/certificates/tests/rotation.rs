@@ -12,6 +12,7 @@ use crate::api::{
 use crate::certificates::{KeyRotation, root_ca};
 use crate::env::{AgentEnv, SeededRng};
 use crate::executor::{AcmeError, ChallengeKind};
+use crate::store::RECORDS_SINCE;
 
 pub(super) async fn list(service: &KeyRotation) -> ListRouteKeysResponse {
     service.list_route_keys(Request::new(Default::default())).await.unwrap().into_inner()
@@ -72,18 +73,61 @@ async fn a_revoked_certificate_is_replaced_without_a_further_request() {
     service.revoke_route_key(request()).await.unwrap_err();
 }
 
+async fn replace_account(service: &KeyRotation) -> Result<(), String> {
+    let request = DeactivateAcmeAccountRequest { account_url: list(service).await.acme_account_url };
+    service.deactivate_acme_account(Request::new(request)).await.map(drop).map_err(|error| error.message().to_owned())
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_account_is_kept_until_the_server_has_deactivated_it() {
-    let (swarm, service, _) = issued("acme").await;
-    let url = list(&service).await.acme_account_url;
-    let request = || Request::new(DeactivateAcmeAccountRequest { account_url: url.clone() });
-    swarm.server().error = Some(AcmeError::Unreachable("down".into()));
-    service.deactivate_acme_account(request()).await.unwrap_err();
-    assert_eq!(list(&service).await.acme_account_url, url);
-    swarm.server().error = None;
-    service.deactivate_acme_account(request()).await.unwrap();
-    assert_eq!(list(&service).await.acme_account_url, "");
-    assert!(swarm.server().accounts.is_empty());
+    for level in [RECORDS_SINCE - 1, RECORDS_SINCE] {
+        let (swarm, service, _) = issued("acme").await;
+        swarm.set_level(level).await;
+        let old = list(&service).await.acme_account_url;
+        let deactivation = swarm.server().requests + 2;
+        swarm.server().error_from_request = Some((deactivation, AcmeError::Unreachable("down".into())));
+        replace_account(&service).await.unwrap_err();
+        assert_eq!(swarm.warnings().contains(&old), level == RECORDS_SINCE);
+        swarm.server().error = None;
+        replace_account(&service).await.unwrap();
+        let new = list(&service).await.acme_account_url;
+        assert_eq!([old, new].map(|url| swarm.server().accounts.contains_key(&url)), [false, true]);
+        assert_eq!(swarm.warnings(), "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_account_stays_in_use_until_a_new_one_is_registered() {
+    let (swarm, service, request) = issued("acme").await;
+    let old = list(&service).await.acme_account_url;
+    swarm.server().binding_key = Some(b"right".to_vec());
+    assert!(replace_account(&service).await.unwrap_err().contains("--acme-eab SECRET"));
+    swarm.set_secret("eab", "kid=one\nhmac=d3Jvbmc").await;
+    swarm.set_options(|options| options.eab_secret = "eab".into()).await;
+    assert!(replace_account(&service).await.unwrap_err().contains("valid only once"));
+    service.renew_route_key(request()).await.unwrap();
+    swarm.lead(10).await;
+    swarm.assert_issued(2);
+    swarm.set_secret("eab", "kid=two\nhmac=cmlnaHQ").await;
+    replace_account(&service).await.unwrap();
+    assert!(!swarm.server().accounts.contains_key(&old));
+    assert_eq!(swarm.warnings(), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_account_replacement_stops_no_orders_and_can_be_repeated() {
+    for step in 1..=8 {
+        let (swarm, service, request) = issued("acme").await;
+        let old = list(&service).await.acme_account_url;
+        let steps = swarm.server().steps;
+        swarm.server().kill_at_step = steps + step;
+        tokio::time::timeout(std::time::Duration::from_secs(1), replace_account(&service)).await.unwrap_err();
+        service.renew_route_key(request()).await.unwrap();
+        swarm.lead(10).await;
+        swarm.assert_issued(2);
+        replace_account(&service).await.unwrap();
+        assert!(!swarm.server().accounts.contains_key(&old), "step {step}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,50 @@
+//! Remembers the keys that `route renew` has withdrawn, so that no import brings them back.
+//!
+//! It goes by the key, because Traefik uses a key again when it renews a certificate.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use x509_parser::pem::parse_x509_pem;
+
+use super::plan::after;
+use super::{sha256_base64url, spares};
+use crate::api::{RouteAuthority, StoreAction, WithdrawnKey};
+use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
+
+/// Counted from the expiry of the key's certificate.
+const RETENTION: Duration = Duration::from_hours(365 * 24);
+
+/// The actions that withdraw the keys of a host's ACME certificates, and remove outdated records.
+pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
+    if !spares::are_supported(view) {
+        return Vec::new();
+    }
+    let served = view.route_certificates().get(host).map(AsRef::as_ref);
+    let all = spares::of(view, host).iter().chain(served).filter(|it| !it.issuer.starts_with(RouteAuthority::INTERNAL));
+    let keys: BTreeMap<String, i64> =
+        all.filter_map(|it| Some((key_digest(&it.chain_pem)?, it.expires_at_ns))).collect();
+    // The server's dates limit the effect of a clock that is ahead.
+    let now_ns = served.map_or(0, |it| it.valid_from_ns).min(now_ns);
+    let outdated = view
+        .records::<WithdrawnKey>()
+        .filter(|(key, it)| after(it.expires_at_ns, RETENTION) < now_ns && !keys.contains_key(*key))
+        .map(|(key, _)| remove_record::<WithdrawnKey>(key));
+    let mut actions = Vec::from_iter(outdated.take(TRANSACTION_ACTIONS_MAX / 2));
+    for (key, expires_at_ns) in keys {
+        if view.record::<WithdrawnKey>(&key).is_none_or(|it| it.expires_at_ns < expires_at_ns) {
+            actions.push(view.put_record(&key, WithdrawnKey { expires_at_ns }));
+        }
+    }
+    actions
+}
+
+pub(super) fn contains(view: &View, chain_pem: &str) -> bool {
+    key_digest(chain_pem).is_some_and(|key| view.record::<WithdrawnKey>(&key).is_some())
+}
+
+fn key_digest(chain_pem: &str) -> Option<String> {
+    let (_, pem) = parse_x509_pem(chain_pem.as_bytes()).ok()?;
+    let leaf = pem.parse_x509().ok()?;
+    Some(sha256_base64url(leaf.public_key().raw))
+}
