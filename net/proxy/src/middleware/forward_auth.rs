@@ -156,6 +156,11 @@ impl ForwardAuth {
         if call.exchange.origin.is_trusted && !self.options.trust_front {
             replace_front_headers(&mut headers, call)?;
         }
+        if !self.options.trust_front {
+            // An earlier middleware may have replaced the host, and the server must judge the one that the task gets.
+            let host = call.head.headers.get(HOST).unwrap_or(&call.host.header);
+            headers.insert(headers::X_FORWARDED_HOST, host.clone());
+        }
         headers.remove(CONTENT_LENGTH);
         headers.remove(EXPECT);
         headers.insert(HOST, self.host.clone());
@@ -180,9 +185,6 @@ fn replace_front_headers(request: &mut HeaderMap, call: &Call<'_>) -> Option<()>
     let port = call.host.header.to_str().ok()?.rsplit(':').next().filter(|port| call.host.has_port && !port.is_empty());
     let port = port.unwrap_or(if origin.scheme == Scheme::Https { "443" } else { "80" });
     request.insert(headers::X_FORWARDED_FOR, origin.client.to_string().try_into().ok()?);
-    // An earlier middleware may have replaced the host, and the server must judge the one that the task gets.
-    let host = call.head.headers.get(http::header::HOST).unwrap_or(&call.host.header);
-    request.insert(headers::X_FORWARDED_HOST, host.clone());
     request.insert(headers::X_FORWARDED_PORT, port.parse().ok()?);
     for prefix in call.head.extensions.get::<StrippedPrefixes>().into_iter().flat_map(|it| &it.0) {
         request.append("x-forwarded-prefix", prefix.clone());
