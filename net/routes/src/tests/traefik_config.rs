@@ -18,7 +18,7 @@ fn options(prefix: &str, text: &str) -> BTreeMap<String, String> {
         let sections =
             [("E.", "entrypoints."), ("R.", "http.routers."), ("M.", "http.middlewares."), ("S.", "http.services.")];
         let key = sections.iter().fold(key.to_owned(), |key, (short, long)| key.replace(short, long));
-        (if key.starts_with("skep.") { key } else { format!("{prefix}{key}") }, value.to_owned())
+        (if key.starts_with("skep.") || key.contains("fik") { key } else { format!("{prefix}{key}") }, value.to_owned())
     };
     text.split(';').filter_map(|line| line.trim().split_once('=')).map(option).collect()
 }
@@ -262,6 +262,9 @@ fn a_mistyped_label_is_a_breakage_but_a_deliberate_change_is_not() {
             ("admin.rule", "amdin.rule", true),
             ("admin.middlewares", "amdin.middlewares", true),
             ("R.admin.middlewares", "routers.admin.middlewares", true),
+            ("R.admin.middlewares", "treafik.R.admin.middlewares", true),
+            ("R.admin.middlewares", "traefik-R.admin.middlewares", true),
+            ("R.admin.middlewares", "frontend.middlewares", true),
             ("=g;", "=h;", true),
             ("Path(", "Pth(", true),
             ("/8", "/80", true),

@@ -22,6 +22,8 @@ mod v2;
 
 use std::collections::HashSet;
 
+use skep_common::suggest::closest_match;
+
 pub use self::configuration::{FILE_PROVIDER, TraefikConfig};
 use self::labels::Labels;
 use self::router::Router;
@@ -31,6 +33,7 @@ use crate::{Declaration, Difference, ServiceInput, Severity, values};
 
 /// The subject of a difference that keeps all of a service's labels from taking effect.
 pub(crate) const LABELS: &str = "labels";
+const WRONG_PREFIX: &str = "its key does not start with \"traefik.http.\": correct or remove it";
 
 /// Adds what the service's labels declare.
 pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, declaration: &mut Declaration) {
@@ -49,6 +52,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         ));
         return;
     }
+    report_misspelt_prefixes(service, declaration);
     report_other_protocols(&mut labels, declaration);
     labels.no_effect(&["tls.stores", "tls.options"], "use --proxy-fallback-cert, or a router's tls section");
     let (extra, unique_extra) = root.collect("skep.", service.labels);
@@ -89,13 +93,29 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
     declaration.differences.extend(root.take_differences());
 }
 
+/// Reports labels such as `treafik.http.routers.NAME.middlewares`, without which the router is served unprotected.
+fn report_misspelt_prefixes(service: &ServiceInput<'_>, declaration: &mut Declaration) {
+    for key in service.labels.keys().map(|key| key.trim().to_ascii_lowercase()) {
+        if let Some((prefix, _)) = key.split_once("http.routers.")
+            && prefix != "traefik."
+            && key.ends_with(".middlewares")
+            && closest_match(prefix, ["traefik."]).is_some()
+        {
+            let subject = format!("label {}", key.escape_debug());
+            declaration.differences.push(Difference::new(Severity::Refused, subject, WRONG_PREFIX));
+        }
+    }
+}
+
 /// Reports labels such as `traefik.routers.NAME.rule`. Traefik skips them, unless they start with `traefik.http`: then it serves
 /// none of the service's routers, so a middleware in one must not be left out.
 fn check_misspelt_sections(labels: &Labels, declaration: &mut Declaration) -> Result<()> {
     let mut result = Ok(());
-    for key in labels.values.keys().filter(|key| key.split('.').count() > 2 && !key.contains("frontend.")) {
+    let is_candidate =
+        |key: &&String| key.ends_with(".middlewares") || (key.split('.').count() > 2 && !key.contains("frontend."));
+    for key in labels.values.keys().filter(is_candidate) {
         if key.split('.').take(2).any(|part| matches!(part, "routers" | "middlewares" | "services")) {
-            let error = error!("its key does not start with \"traefik.http.\": correct or remove it");
+            let error = error!("{WRONG_PREFIX}");
             let subject = format!("label traefik.{}", key.escape_debug());
             declaration.differences.push(Difference::new(Severity::Refused, subject, &error));
             if key.starts_with("http") && key.contains("middlewares") {
