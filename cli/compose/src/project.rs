@@ -398,11 +398,11 @@ impl Project {
         }
         if let Some(other) = service.depends_on.keys().find(|other| !self.services.contains_key(*other)) {
             let hint = if self.inactive.contains_key(other) { " (its profile is not active)" } else { "" };
-            let words = format!(
+            let message = format!(
                 "service {name:?} depends on undefined service {other}{hint}: invalid compose project; add that service, or \
                  remove the dependency"
             );
-            return Err(self.key_error(&["services", name, "depends_on"], words));
+            return Err(self.key_error(&["services", name, "depends_on"], message));
         }
         if service.network_mode.is_some() && !service.networks.is_empty() {
             let words = "network_mode and networks exclude each other: invalid compose project";

@@ -77,7 +77,15 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
         // A failed write must not stop the command between a revocation and its renewal.
         _ => code |= i32::from(output::print_line(format!("{name}: {outcome}")).is_err()),
     };
-    context::block_on(async { Ok(node.engine().swarm().await?.renew_route_keys(&options, &mut report).await?) })?;
+    let listed = context::block_on(async {
+        let swarm = node.engine().swarm().await?;
+        swarm.renew_route_keys(&options, &mut report).await?;
+        Ok(swarm.list_routes(&filter::to_filters(&[])).await?)
+    })?;
+    // They name the proxies that are not connected, which keep the old keys.
+    for warning in &listed.warnings {
+        eprintln!("WARNING: {warning}");
+    }
     Ok(code)
 }
 
