@@ -156,8 +156,9 @@ impl Driver {
             running.entry(JobKey::Reuse).or_insert_with(|| self.commit(actions.collect()).boxed());
         }
         let removing = running.keys().filter(|key| matches!(key, JobKey::RemoveTxt(_))).count();
-        for key in plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(removing)).cloned() {
-            let (entry, view) = (running.entry(JobKey::RemoveTxt(key.clone())), view.clone());
+        for key in plan.remove_txt.iter().take(CONCURRENT_REQUESTS.saturating_sub(removing)) {
+            let (key, view) = (key.clone(), view.clone());
+            let entry = running.entry(JobKey::RemoveTxt(key.clone()));
             entry.or_insert_with(|| async move { self.remove_txt(&view, &key).await }.boxed());
         }
         let due: BTreeSet<&AcmeJob> = plan.acme.iter().collect();

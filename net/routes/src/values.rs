@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use regex::{Regex, RegexBuilder};
 
 use crate::error::{Result, bail, error};
-use crate::{HostMatch, Protocol, Tls, normalize_path};
+use crate::{HostMatch, Tls, normalize_path};
 
 /// Of a path, a URL or a regular expression.
 const LENGTH_MAX: usize = 2048;
@@ -156,14 +156,6 @@ pub(crate) fn milliseconds(text: &str) -> Result<u64> {
     match skep_common::duration::parse_nanoseconds(text) {
         Ok(nanoseconds @ 0..) => Ok(nanoseconds.unsigned_abs().div_ceil(1_000_000)),
         _ => bail!("{text:?} is not a duration, such as 90s or 1h"),
-    }
-}
-
-pub(crate) fn protocol(text: &str) -> Result<Protocol> {
-    match text.to_ascii_lowercase().as_str() {
-        "http" => Ok(Protocol::Http),
-        "h2c" => Ok(Protocol::H2c),
-        _ => bail!("the proxy does not speak {text:?} to tasks: use http, or h2c for gRPC"),
     }
 }
 
