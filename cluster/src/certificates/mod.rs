@@ -10,6 +10,7 @@ mod dates;
 mod dns;
 mod driver;
 mod failure;
+mod fallback;
 mod import;
 mod internal;
 mod limits;
@@ -38,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::binding::parse_binding;
 pub(crate) use self::bundle::parse_bundle;
+pub(crate) use self::fallback::{fallback_certificate, fallback_warning};
 pub(crate) use self::report::{status, warnings};
 pub(crate) use self::rotation::KeyRotation;
 use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};

@@ -13,11 +13,10 @@ use crate::api::{
     GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, StoreAction, UpdateClusterResponse,
     UpdateProxyOptionsRequest,
 };
-use crate::certificates;
+use crate::certificates::{self, fallback_certificate};
 use crate::error::Error;
 use crate::executor::DnsClient;
-use crate::model::{Blob, BlobKind, ProxySpec, ServiceSpec, proxy_node_filter};
-use crate::routes::options::{OptionSecret, check_may_leave_managers, fallback_certificate};
+use crate::model::{Blob, BlobKind, OptionSecret, ProxySpec, ServiceSpec, check_may_leave_managers, proxy_node_filter};
 use crate::routes::secrets::{find_any_secret, secret_data};
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
 

@@ -92,7 +92,7 @@ fn list_routes(view: &View, resolved: &Resolved, now_ns: i64) -> ListRoutesRespo
     };
     warnings.extend(newer_options_warning(view, resolved));
     warnings.extend(unread_labels_warning(view));
-    warnings.extend(crate::routes::options::fallback_warning(view, now_ns));
+    warnings.extend(crate::certificates::fallback_warning(view, now_ns));
     warnings.extend(certificates::warnings(view, &resolved.certificates, now_ns));
     warnings.extend(difference_warnings(view, resolved));
     ListRoutesResponse { routes, warnings }

@@ -10,10 +10,9 @@ use skep_routes::{Middleware, Redacted, Resolved, Tls};
 
 use super::Dispatcher;
 use crate::api::{ProxyOptions, RouteCertificate};
-use crate::certificates::{self, Proxies};
+use crate::certificates::{self, Proxies, fallback_certificate};
 use crate::model::{Assignment, Assignments, Blob, ProxySpec};
 use crate::routes::RouteResolver;
-use crate::routes::options::fallback_certificate;
 use crate::routes::roots::roots_from_secret;
 use crate::routes::secrets::{find_secret, secret_data, users_from_secret};
 use crate::store::{ChangedObjects, View};

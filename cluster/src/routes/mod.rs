@@ -2,7 +2,6 @@
 
 pub(crate) mod context;
 pub(crate) mod errors;
-pub(crate) mod options;
 pub(crate) mod regressions;
 pub(crate) mod roots;
 pub(crate) mod secrets;

@@ -37,7 +37,7 @@ pub(crate) fn secret_uses(route: &Route) -> impl Iterator<Item = (&str, SecretUs
 
 /// The secret of this name, if proxies may receive it.
 pub(crate) fn find_secret<'a>(view: &'a View, name: &str) -> Result<&'a Arc<Blob>, String> {
-    super::options::check_may_leave_managers(view.proxy_options(), name)?;
+    crate::model::check_may_leave_managers(view.proxy_options(), name)?;
     find_any_secret(view, name)
 }
 

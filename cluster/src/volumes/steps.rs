@@ -225,7 +225,7 @@ fn current_data(blob: &Blob) -> Option<Vec<u8>> {
 
 pub(crate) fn repository_access(view: &View, target: &BackupTarget) -> Result<RepositoryAccess, Error> {
     let secret = |name: &str| {
-        crate::routes::options::check_may_leave_managers(view.proxy_options(), name).map_err(Error::bad_argument)?;
+        crate::model::check_may_leave_managers(view.proxy_options(), name).map_err(Error::bad_argument)?;
         let data =
             view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret).and_then(|blob| current_data(blob));
         // The name is left out: a user may have passed the password itself.
