@@ -1,5 +1,7 @@
 //! The HTTP side of the ACME client: pacing, nonces, `Retry-After` and error responses.
 
+#![allow(clippy::disallowed_macros, reason = "the task-local value lives for one call, so it is not global state")]
+
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::error::Error as StdError;
