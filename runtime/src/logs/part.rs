@@ -72,10 +72,10 @@ impl LogSegment {
         })
     }
 
-    /// Whether nothing was written to it since then.
+    /// Whether the file has no line from `time` or later.
     pub(super) fn is_older_than(&self, time: Timestamp) -> bool {
-        let modified = self.file.metadata().ok().and_then(|status| Timestamp::new(status.mtime(), 999_999_999).ok());
-        modified.is_some_and(|modified| modified < time)
+        // The kernel takes mtime from a clock that lags by a tick, so it can be in the second before the last line's timestamp.
+        self.file.metadata().is_ok_and(|status| status.mtime() < time.as_second() - 1)
     }
 
     /// The offset at which the last `left` matching lines begin, or all if there are fewer. `left` is reduced by the
@@ -338,6 +338,16 @@ mod tests {
             assert!(lines.starts_with(&text));
             assert_eq!(text == lines, is_all_there, "{} bytes", content.len());
         }
+    }
+
+    #[test]
+    fn logs_since_reads_a_file_whose_mtime_lags_its_last_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let at = |milliseconds| Timestamp::from_millisecond(milliseconds).unwrap();
+        file.as_file().set_modified(at(99_998).into()).unwrap();
+        let segment = LogSegment::open(file.path(), None).unwrap().unwrap();
+        assert!(!segment.is_older_than(at(100_001)));
+        assert!(segment.is_older_than(at(101_000)));
     }
 
     #[test]
