@@ -21,6 +21,8 @@ unexport SKEP_GOLDEN
 endif
 # Tests wait more than they compute: for each other's programs, for elections, for the kernel.
 export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
+# With RUST_BACKTRACE set, each error value would capture a backtrace, which takes a static binary half a second. Panics keep theirs.
+export RUST_LIB_BACKTRACE ?= 0
 BUILD := $(CARGO) build --locked --release
 # The demo, the tests and the lints share one compilation: see .ci/rustc. Only `make check` insists on clippy.
 LINTED := env $(if $(shell clippy-driver --version 2>/dev/null),RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/rustc")

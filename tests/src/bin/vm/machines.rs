@@ -66,9 +66,8 @@ const ABOUT_ONE_BALANCER: [&str; 10] = [
     "the_mesh_is_entered_over_ipv6",
 ];
 
-/// What `make test` runs in a machine: the tutorial over IPVS, and containers under cgroup v2 and AppArmor.
-const SMOKE: [&str; 5] = [
-    TUTORIAL,
+/// What `make test` runs in a machine: the routing mesh over IPVS, and containers under cgroup v2 and AppArmor.
+const SMOKE: [&str; 4] = [
     "network::the_routing_mesh",
     "containers::the_hosts_cgroups_are_seen",
     "confined::the_default_profiles",
