@@ -68,8 +68,8 @@ fn crates_use_only_what_is_below_them() {
         ("cli/client", &["skep-common", "skep-compose"]),
         ("cli/base", &["skep-cluster", "skep-common", "skep-image", "skep-net", "skep-runtime"]),
         ("cli/docker-types", &["skep-base", "skep-cluster", "skep-common", "skep-image"]),
-        ("cli/buildkit", &["skep-base", "skep-common", "skep-image", "skep-runtime"]),
-        ("cli/volumes", &["skep-common", "skep-image"]),
+        ("image/buildkit", &["skep-base", "skep-common", "skep-image", "skep-runtime"]),
+        ("runtime/volumes", &["skep-common", "skep-image"]),
         ("tests/support", &[]),
         (
             "cli/engine",
