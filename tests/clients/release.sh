@@ -43,7 +43,7 @@ documented() {
 install_with_apt() {
     mkdir -p "$root"/{etc/apt/{apt.conf.d,preferences.d,sources.list.d},var/{cache/apt,lib/{apt,dpkg},log/apt}}
     touch "$root/var/lib/dpkg/status"
-    documented yaml >"$root/etc/apt/sources.list.d/skep.sources"
+    documented text >"$root/etc/apt/sources.list.d/skep.sources"
     echo "Dir \"$root\"; APT::Sandbox::User root; DPkg::Options { \"--root=$root\"; \"--log=/dev/null\"; };" >"$root/apt.conf"
     APT_CONFIG=$root/apt.conf apt-get update
     APT_CONFIG=$root/apt.conf apt-get --yes install "$1"
