@@ -4,6 +4,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use reqwest::Url;
+use skep_common::blocking::run_blocking_or_unwind;
 use tokio::sync::mpsc;
 
 use crate::registries::{Endpoint, Scheme};
@@ -25,7 +26,7 @@ pub async fn download<T: Send + 'static>(
     let mut response = transport.get_url(&url).await?;
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let taking =
-        tokio::task::spawn_blocking(move || take(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
+        run_blocking_or_unwind(move || take(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
     let mut pace = Throughput::default();
     let sending = async {
         loop {
@@ -42,11 +43,7 @@ pub async fn download<T: Send + 'static>(
         }
     };
     let (failure, taken) = futures::future::join(sending, taking).await;
-    match (failure, taken) {
-        (Some(error), _) => Err(error),
-        (None, Ok(taken)) => Ok(taken),
-        (None, Err(error)) => std::panic::resume_unwind(error.try_into_panic().unwrap_or_else(|error| Box::new(error))),
-    }
+    failure.map_or(Ok(taken), Err)
 }
 
 fn transport_for_url(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {

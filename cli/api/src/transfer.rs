@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, future, stream};
 use serde::Serialize;
 use serde_json::json;
-use skep_engine::spawn_blocking;
+use skep_common::blocking::{run_blocking, spawn_blocking};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -85,20 +85,16 @@ impl Drop for ActivityGuard {
     }
 }
 
-/// Runs short blocking work on the blocking thread pool.
-pub(crate) async fn run_blocking<T: Send + 'static, E: Into<Failure> + Send + 'static>(
+/// Runs a request's short blocking work. The server does not exit before it ends, even if the client disconnects.
+pub(crate) async fn run_for_request<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {
-    let at_work = ActivityGuard::for_request();
-    let working = spawn_blocking(move || {
-        let done = work();
-        drop(at_work);
-        done
+    let activity = ActivityGuard::for_request();
+    let result = run_blocking(move || {
+        let _activity = activity;
+        work()
     });
-    match working.await {
-        Ok(done) => done.map_err(Into::into),
-        Err(_) => Err(Failure::from(skep_engine::ErrorKind::Internal)),
-    }
+    result.await.map_err(|_| Failure::from(skep_engine::ErrorKind::Internal))?.map_err(Into::into)
 }
 
 /// Streams what `work` writes as the response body. An error before the first byte becomes the response; a later one
@@ -193,7 +189,7 @@ pub(crate) async fn read_body_blocking<T: Send + 'static, E: Into<Failure> + Sen
     bytes.as_mut().peek().await;
     let place = ARCHIVE_PERMITS.acquire().await.ok();
     let mut reader = SyncIoBridge::new(StreamReader::new(bytes));
-    run_blocking(move || {
+    run_for_request(move || {
         let _place = place;
         work(&mut reader)
     })
@@ -287,7 +283,7 @@ mod tests {
     async fn work_whose_client_has_left_is_somebody_who_is_there() {
         let present = watch::Sender::new(ActivityCounts::default());
         let (end, ended) = std::sync::mpsc::channel::<()>();
-        let work = run_blocking(move || ended.recv().map_err(|error| Failure::bad_request(error.to_string())));
+        let work = run_for_request(move || ended.recv().map_err(|error| Failure::bad_request(error.to_string())));
         // Asked once, it has begun; then it is dropped.
         assert!(PRESENT.scope(present.clone(), work).now_or_never().is_none());
         assert_eq!(present.borrow().guests, 1);
@@ -315,7 +311,7 @@ mod tests {
             for _ in 0..ARCHIVES_MAX {
                 begun.recv().await.unwrap();
             }
-            let other = run_blocking(|| Ok::<_, Failure>(()));
+            let other = run_for_request(|| Ok::<_, Failure>(()));
             timeout(Duration::from_secs(60), other).await.unwrap().unwrap();
             assert!(begun.try_recv().is_err());
             // When others hang up, it is the last one's turn.

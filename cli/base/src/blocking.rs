@@ -1,6 +1,7 @@
-//! Runs blocking work off the async runtime.
+//! Blocking work with the engine's error type, and the limit on concurrent reads.
 
-use tokio::sync::{Semaphore, oneshot};
+pub use skep_common::blocking::spawn_blocking;
+use tokio::sync::Semaphore;
 
 use crate::ErrorKind;
 use crate::error::{Error, Result};
@@ -10,26 +11,13 @@ const MAX_CONCURRENT_READS: usize = 8;
 
 static READ_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_READS);
 
-/// Like [`tokio::task::spawn_blocking`], but type-erased: tokio's is monomorphized into dozens of functions for each
-/// closure and result type. The receiver gets nothing if the work does not complete.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
-    fn spawn_boxed(work: Box<dyn FnOnce() + Send>) {
-        drop(tokio::task::spawn_blocking(work));
-    }
-    let (done, result) = oneshot::channel();
-    spawn_boxed(Box::new(move || drop(done.send(work()))));
-    result
-}
-
-/// Runs short blocking work on another thread. Once started, it completes even if the future is dropped.
+/// [`skep_common::blocking::run_blocking`] for work that fails with the engine's error.
 ///
 /// # Errors
 /// The errors of `work`.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(_) => Err(Error::new(ErrorKind::Internal, "the operation did not complete")),
-    }
+    let result = skep_common::blocking::run_blocking(work).await;
+    result.map_err(|_| Error::new(ErrorKind::Internal, "the operation did not complete"))?
 }
 
 /// Like [`run_blocking`], with a concurrency limit, for work that only reads files and never waits. Hundreds of watchers of

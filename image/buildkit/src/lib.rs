@@ -12,6 +12,7 @@
 mod agents;
 mod attributes;
 mod bases;
+mod compat;
 mod directory;
 mod export;
 mod files;
@@ -48,8 +49,6 @@ pub use self::attributes::BuildPlace;
 pub use self::export::BuildTarget;
 use self::export::ExportReceiver;
 use self::inputs::BuildInputs;
-#[allow(deprecated)]
-pub use self::progress::BuildNews;
 pub use self::progress::{BuildProgress, BuildStep, StepCount, StepOutput};
 pub use self::relay::BuildRelay;
 pub use self::request::BuildImage;
@@ -59,6 +58,9 @@ use self::session::Session;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
+
+#[allow(deprecated)]
+pub use compat::BuildNews;
 
 /// The same limit as in BuildKit's own client.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;

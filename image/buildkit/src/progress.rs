@@ -30,10 +30,6 @@ pub struct BuildProgress {
     pub place: Option<String>,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `BuildProgress`")]
-pub type BuildNews = BuildProgress;
-
 /// A step of a build.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BuildStep {

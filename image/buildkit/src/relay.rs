@@ -95,12 +95,6 @@ impl BuildRelay {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `serve_grpc`")]
-    pub async fn answer(self, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-        self.serve_grpc(client).await
-    }
-
     /// `/session`: proxies BuildKit's calls to a client until either disconnects. `headers` are the client's.
     pub async fn proxy_session(self, headers: HeaderMap, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         let ended = match self.connect_to_buildkit().await {
@@ -110,12 +104,6 @@ impl BuildRelay {
         if let Err(reason) = ended {
             tracing::debug!(reason = reason.message(), "the session of a build has ended early");
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `proxy_session`")]
-    pub async fn attend(self, headers: HeaderMap, client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-        self.proxy_session(headers, client).await
     }
 
     async fn connect_to_buildkit(&self) -> Result<Channel> {

@@ -47,12 +47,6 @@ impl BuildImage {
         Ok(credentials.to_auth_json(&images.map(|image| image.domain().to_owned()).collect())?)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `credentials_from_helpers`")]
-    pub fn logins_kept_elsewhere(&self, credentials: &CredentialFiles) -> Result<Option<String>> {
-        self.credentials_from_helpers(credentials)
-    }
-
     /// The values given for a flag.
     pub fn values(&self, option: &str) -> impl Iterator<Item = &str> {
         self.options.iter().filter(move |(name, _)| name == option).map(|(_, value)| value.as_str())

@@ -6,31 +6,17 @@
 mod challenge;
 mod error;
 mod failover;
-mod http_client;
 mod outgoing;
-mod proxy;
 mod redirect;
-mod resolver;
 mod search;
 mod settings;
-mod tls;
 mod transport;
 mod upload;
 
 pub use error::RegistryError;
-pub use http_client::http_client;
-#[allow(deprecated)]
-pub use resolver::addresses_of;
-#[allow(deprecated)]
-pub use resolver::addresses_of_now;
-pub use resolver::{Resolver, resolve_blocking, resolve_host_name};
-#[allow(deprecated)]
-pub use search::Found;
 pub use search::SearchResult;
 pub use settings::{Credentials, RegistrySettings, Timeouts};
-pub use tls::{install_crypto_provider, tls_client};
 
-pub(crate) use tls::files_with_extension;
 pub(crate) use transport::{ScopedUrl, Throughput, Transport};
 pub(crate) use upload::{PushTarget, Upload};
 

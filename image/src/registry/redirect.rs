@@ -1,10 +1,7 @@
 //! Validates a registry's redirect targets and token server URLs, against SSRF and TLS downgrades.
 
-use std::net::IpAddr;
-
 use reqwest::Url;
-
-use super::resolver;
+use skep_http::{host_as_ip_address, is_cloud_metadata, is_internal_address};
 
 /// A redirect must not point to this host or to a cloud metadata service. It may go from https to http only for content
 /// that `is_verified` by its digest: registries keep blobs in object stores without TLS.
@@ -25,7 +22,7 @@ pub(super) fn check_target_url(from: &Url, to: &Url) -> Result<(), &'static str>
     if to.host_str() == from.host_str() {
         return Ok(());
     }
-    if host_as_ip_address(to).is_some_and(resolver::is_cloud_metadata) {
+    if host_as_ip_address(to).is_some_and(is_cloud_metadata) {
         return Err("it is a cloud metadata address");
     }
     if has_internal_host(to) && !has_internal_host(from) {
@@ -34,16 +31,11 @@ pub(super) fn check_target_url(from: &Url, to: &Url) -> Result<(), &'static str>
     Ok(())
 }
 
-/// The URL's host, if it is an IP literal.
-pub(super) fn host_as_ip_address(url: &Url) -> Option<IpAddr> {
-    url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
-}
-
 /// Whether the URL's host is literally an internal address. The resolver checks what DNS names resolve to.
 fn has_internal_host(url: &Url) -> bool {
     let Some(host) = url.host_str() else { return true };
     match host_as_ip_address(url) {
-        Some(address) => resolver::is_internal_address(address),
+        Some(address) => is_internal_address(address),
         None => host == "localhost" || host.ends_with(".localhost"),
     }
 }

@@ -24,10 +24,6 @@ pub struct SearchResult {
     pub is_automated: bool,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `SearchResult`")]
-pub type Found = SearchResult;
-
 #[derive(Deserialize)]
 struct SearchResponse {
     #[serde(default)]

@@ -7,12 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use base64::Engine as _;
+use skep_http::ClientSettings;
 
 use crate::environment::Environment;
 
 const BACK_OFF_MAX: Duration = Duration::from_secs(8);
-/// The directories with per-registry certificates (containers-certs.d(5)).
-const CERTIFICATE_DIRECTORIES: [&str; 2] = ["/etc/containers/certs.d", "/etc/docker/certs.d"];
 
 /// How to talk to registries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,10 +28,16 @@ impl RegistrySettings {
     /// The default settings for this host and the user's environment.
     #[must_use]
     pub fn for_environment(environment: &Environment) -> RegistrySettings {
-        RegistrySettings {
-            certificate_directories: CERTIFICATE_DIRECTORIES.map(PathBuf::from).to_vec(),
-            certificate_bundle: environment.certificate_bundle.clone(),
-            timeouts: Timeouts::default(),
+        let ClientSettings { certificate_directories, certificate_bundle, .. } =
+            ClientSettings::new(environment.certificate_bundle.clone());
+        RegistrySettings { certificate_directories, certificate_bundle, timeouts: Timeouts::default() }
+    }
+
+    pub(crate) fn client_settings(&self) -> ClientSettings {
+        ClientSettings {
+            certificate_directories: self.certificate_directories.clone(),
+            certificate_bundle: self.certificate_bundle.clone(),
+            connect_timeout: self.timeouts.connect,
         }
     }
 }

@@ -14,18 +14,15 @@ use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RETRY_AFT
 use reqwest::{Method, Response, Url};
 use rustls::ClientConfig;
 use serde::Deserialize;
+use skep_http::{AddressScope, ClientSettings, Proxies, build_client, tls_config_for_host};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use self::authentication::{Session, bearer_header};
 use super::error::{CONNECTING, RegistryError, is_retryable_status};
-use super::http_client::build_client;
 use super::outgoing::RequestBody;
-use super::proxy::Proxies;
 use super::redirect::check_redirect;
-use super::resolver::AddressScope;
 use super::settings::{Credentials, RegistrySettings, Timeouts};
-use super::tls;
 use crate::digest::Digest;
 use crate::registries::{Endpoint, Scheme};
 
@@ -118,10 +115,11 @@ impl Transport {
         let failed = |reason: String| RegistryError::Client { host: endpoint.host.clone(), reason };
         let authority = endpoint.host.split('/').next().unwrap_or_default();
         let verify = endpoint.scheme != Scheme::HttpsUnverified;
-        let tls = tls::tls_config_for_host(authority, settings, verify).map_err(failed)?;
+        let client_settings = settings.client_settings();
+        let tls = tls_config_for_host(authority, &client_settings, verify).map_err(failed)?;
         let proxies = Proxies::from_env().map_err(failed)?;
-        let clients = |tls| Clients::new(tls, &proxies, settings).map_err(|error| failed(error.to_string()));
-        let own = clients(tls.own)?;
+        let clients = |tls| Clients::new(tls, &proxies, &client_settings).map_err(|error| failed(error.to_string()));
+        let own = clients(tls.for_host)?;
         let others = tls.others.map_or_else(|| Ok(own.clone()), clients)?;
         let header =
             credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer_header);
@@ -497,7 +495,7 @@ impl Transport {
 }
 
 impl Clients {
-    fn new(tls: ClientConfig, proxies: &Proxies, settings: &RegistrySettings) -> Result<Clients, reqwest::Error> {
+    fn new(tls: ClientConfig, proxies: &Proxies, settings: &ClientSettings) -> Result<Clients, reqwest::Error> {
         let client = |reach| build_client(tls.clone(), proxies.clone(), reach, settings);
         let (anywhere, machine, outside) =
             (client(AddressScope::Anywhere)?, client(AddressScope::Machine)?, client(AddressScope::Outside)?);

@@ -8,10 +8,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skep_common::human::ellipsis;
+use skep_http::ClientSettings;
 
 use crate::fields::{Fields, unquote};
 use crate::http::{Endpoint, bare_host, parse_token, parse_url};
-use crate::{Change, Error, HttpClients, Result, ancestors, display_name};
+use crate::{Change, Error, Result, ancestors, display_name};
 
 const API_URL: &str = "https://api.cloudflare.com/client/v4";
 const TTL_SECONDS: u32 = 120;
@@ -82,12 +83,12 @@ impl Cloudflare {
 
     pub(crate) async fn apply(
         &self,
-        clients: &dyn HttpClients,
+        settings: &ClientSettings,
         change: Change,
         name: &Name,
         value: &str,
     ) -> Result<()> {
-        let api = Api { endpoint: Endpoint::new(clients, "Cloudflare's API", &self.url)?, token: &self.token };
+        let api = Api { endpoint: Endpoint::new(settings, "Cloudflare's API", &self.url)?, token: &self.token };
         let zone_id = match &self.zone_id {
             Some(id) => id.clone(),
             None => api.find_zone(name).await?,

@@ -3,10 +3,11 @@
 use hickory_proto::rr::Name;
 use reqwest::{StatusCode, Url};
 use serde_json::json;
+use skep_http::ClientSettings;
 
 use crate::fields::Fields;
 use crate::http::{Endpoint, parse_token, parse_url};
-use crate::{Change, Error, HttpClients, Result, display_name};
+use crate::{Change, Error, Result, display_name};
 
 pub(crate) struct Hook {
     url: Url,
@@ -36,12 +37,12 @@ impl Hook {
 
     pub(crate) async fn apply(
         &self,
-        clients: &dyn HttpClients,
+        settings: &ClientSettings,
         change: Change,
         name: &Name,
         value: &str,
     ) -> Result<()> {
-        let endpoint = Endpoint::new(clients, "the DNS hook", &self.url)?;
+        let endpoint = Endpoint::new(settings, "the DNS hook", &self.url)?;
         let action = match change {
             Change::Add => "present",
             Change::Remove => "cleanup",

@@ -6,17 +6,12 @@ use std::time::Duration;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
+use skep_http::ClientSettings;
 
 use crate::{Error, Result};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-
-/// Supplies HTTP clients with the host's proxies and trusted certificates.
-pub trait HttpClients: Sync {
-    /// A client for `HOST[:PORT]`. It must follow no redirect, since requests carry credentials.
-    fn client(&self, authority: &str) -> std::result::Result<Client, String>;
-}
 
 pub(crate) struct Endpoint<'a> {
     /// What errors call it.
@@ -26,8 +21,10 @@ pub(crate) struct Endpoint<'a> {
 }
 
 impl<'a> Endpoint<'a> {
-    pub(crate) fn new(clients: &dyn HttpClients, title: &'static str, base: &'a Url) -> Result<Self> {
-        let client = clients.client(base.authority()).map_err(|cause| connection_error(title, base, &cause))?;
+    pub(crate) fn new(settings: &ClientSettings, title: &'static str, base: &'a Url) -> Result<Self> {
+        // The client follows no redirect, which matters because requests carry credentials.
+        let client = skep_http::http_client(base.authority(), settings)
+            .map_err(|cause| connection_error(title, base, &cause))?;
         Ok(Self { title, base, client })
     }
 

@@ -20,8 +20,9 @@ use hickory_proto::rr::Name;
 use skep_common::human::ellipsis;
 
 pub use self::config::Solver;
+use skep_http::ClientSettings;
+
 use self::config::{Check, Provider};
-pub use self::http::HttpClients;
 use self::resolver::Resolver;
 
 const DNS_PORT: u16 = 53;
@@ -56,13 +57,13 @@ impl Solver {
     }
 
     /// Adds a value beside the name's other values. It may be repeated.
-    pub async fn add(&self, clients: &dyn HttpClients, name: &str, value: &str) -> Result<()> {
-        with_timeout(self.apply(clients, Change::Add, &parse_name(name)?, value)).await
+    pub async fn add(&self, settings: &ClientSettings, name: &str, value: &str) -> Result<()> {
+        with_timeout(self.apply(settings, Change::Add, &parse_name(name)?, value)).await
     }
 
     /// Removes this value only. It succeeds if the value is not there.
-    pub async fn remove(&self, clients: &dyn HttpClients, name: &str, value: &str) -> Result<()> {
-        with_timeout(self.apply(clients, Change::Remove, &parse_name(name)?, value)).await
+    pub async fn remove(&self, settings: &ClientSettings, name: &str, value: &str) -> Result<()> {
+        with_timeout(self.apply(settings, Change::Remove, &parse_name(name)?, value)).await
     }
 
     /// Queries all authoritative servers once, and fails unless they serve the value.
@@ -75,11 +76,11 @@ impl Solver {
         }
     }
 
-    async fn apply(&self, clients: &dyn HttpClients, change: Change, name: &Name, value: &str) -> Result<()> {
+    async fn apply(&self, settings: &ClientSettings, change: Change, name: &Name, value: &str) -> Result<()> {
         match &self.provider {
             Provider::Rfc2136(server) => server.apply(&self.resolver().await?, change, name, value).await,
-            Provider::Cloudflare(api) => api.apply(clients, change, name, value).await,
-            Provider::Hook(hook) => hook.apply(clients, change, name, value).await,
+            Provider::Cloudflare(api) => api.apply(settings, change, name, value).await,
+            Provider::Hook(hook) => hook.apply(settings, change, name, value).await,
         }
     }
 

@@ -3,13 +3,13 @@
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{Method, Response, Url};
 use serde::Deserialize;
+use skep_http::AddressScope;
 
 use super::{ScopedUrl, Transport};
 use crate::registry::RegistryError;
 use crate::registry::challenge::{self, Challenge};
 use crate::registry::outgoing::RequestBody;
 use crate::registry::redirect::check_target_url;
-use crate::registry::resolver::AddressScope;
 
 const TOKEN_BYTES_MAX: usize = 1 << 20;
 

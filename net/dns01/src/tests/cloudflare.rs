@@ -12,8 +12,9 @@ use axum::http::request::Parts;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skep_http::ClientSettings;
 
-use super::{CREDENTIAL, Clients, NAME, assert_fails, parse, serve};
+use super::{CREDENTIAL, NAME, assert_fails, parse, serve};
 
 const ZONE_ID: &str = "0123456789abcdef0123456789abcdef";
 const PAGE_SIZE: usize = 100;
@@ -132,11 +133,11 @@ async fn repeated_changes_leave_other_records_alone() {
     let (api, secret) = start(api).await;
     let solver = parse(&secret).unwrap();
     for _ in 0..2 {
-        solver.add(&Clients, NAME, "one").await.unwrap();
+        solver.add(&ClientSettings::default(), NAME, "one").await.unwrap();
         assert_eq!(api.lock().unwrap().records.len(), others.len() + 1);
     }
     for _ in 0..2 {
-        solver.remove(&Clients, NAME, "one").await.unwrap();
+        solver.remove(&ClientSettings::default(), NAME, "one").await.unwrap();
         assert_eq!(api.lock().unwrap().records, others);
     }
 }
@@ -144,31 +145,37 @@ async fn repeated_changes_leave_other_records_alone() {
 #[tokio::test]
 async fn a_concurrent_removal_is_no_error() {
     let solver = parse(&start(Api { has_rival: true, ..Api::default() }).await.1).unwrap();
-    solver.add(&Clients, NAME, "one").await.unwrap();
-    assert_eq!(solver.remove(&Clients, NAME, "one").await, Ok(()));
+    solver.add(&ClientSettings::default(), NAME, "one").await.unwrap();
+    assert_eq!(solver.remove(&ClientSettings::default(), NAME, "one").await, Ok(()));
 }
 
 #[tokio::test]
 async fn a_zone_id_replaces_the_zone_list_and_a_wrong_one_leaves_no_record() {
     let (api, secret) = start(Api { forbids_zone_list: true, ..Api::default() }).await;
-    assert_fails(parse(&secret).unwrap().add(&Clients, NAME, "one").await, "may read the zone");
+    assert_fails(parse(&secret).unwrap().add(&ClientSettings::default(), NAME, "one").await, "may read the zone");
     let solver = parse(&format!("{secret} zone-id={ZONE_ID}")).unwrap();
-    solver.add(&Clients, "_acme-challenge.xn--bcher-kva.example.test", "one").await.unwrap();
-    assert_fails(solver.add(&Clients, "a.other.test", "one").await, "outside the zone");
+    solver.add(&ClientSettings::default(), "_acme-challenge.xn--bcher-kva.example.test", "one").await.unwrap();
+    assert_fails(solver.add(&ClientSettings::default(), "a.other.test", "one").await, "outside the zone");
     assert_eq!(api.lock().unwrap().records.len(), 1);
 }
 
 #[tokio::test]
 async fn failures_are_explained_without_the_token() {
     let (_, secret) = start(Api::default()).await;
-    assert_fails(parse(&format!("{secret}x")).unwrap().add(&Clients, NAME, "one").await, "error 9109");
-    assert_fails(parse(&secret).unwrap().add(&Clients, "a.other.test", "one").await, "no active zone");
+    assert_fails(
+        parse(&format!("{secret}x")).unwrap().add(&ClientSettings::default(), NAME, "one").await,
+        "error 9109",
+    );
+    assert_fails(
+        parse(&secret).unwrap().add(&ClientSettings::default(), "a.other.test", "one").await,
+        "no active zone",
+    );
     for (status, body, expected) in
         [(200, "<html>", "without a result"), (200, "{}", "without a result"), (429, "", "temporary")]
     {
         let url = serve(Router::new().fallback((StatusCode::from_u16(status).unwrap(), body))).await;
         let solver = parse(&format!("provider=cloudflare url={url} token=a zone-id={ZONE_ID}")).unwrap();
-        assert_fails(solver.add(&Clients, NAME, "one").await, expected);
+        assert_fails(solver.add(&ClientSettings::default(), NAME, "one").await, expected);
     }
 }
 
@@ -180,7 +187,7 @@ async fn an_error_shows_its_nested_cause_and_a_remedy_for_its_code() {
         let url = serve(Router::new().fallback((StatusCode::BAD_REQUEST, body))).await;
         let solver = parse(&format!("provider=cloudflare url={url} token={CREDENTIAL}")).unwrap();
         for expected in ["error 6111: TOKEN", remedy] {
-            assert_fails(solver.add(&Clients, NAME, "one").await, expected);
+            assert_fails(solver.add(&ClientSettings::default(), NAME, "one").await, expected);
         }
     }
 }

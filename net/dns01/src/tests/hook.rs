@@ -5,9 +5,10 @@ use std::sync::mpsc;
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::routing::post;
+use skep_http::ClientSettings;
 
 use super::server::bind;
-use super::{CREDENTIAL, Clients, NAME, assert_fails, parse, serve};
+use super::{CREDENTIAL, NAME, assert_fails, parse, serve};
 
 #[tokio::test]
 async fn requests_are_those_of_legos_httpreq() {
@@ -19,16 +20,17 @@ async fn requests_are_those_of_legos_httpreq() {
     })))
     .await;
     let basic = parse(&format!("provider=http url={url} username=a password=b")).unwrap();
-    basic.add(&Clients, NAME, "one").await.unwrap();
+    basic.add(&ClientSettings::default(), NAME, "one").await.unwrap();
     let bearer = parse(&format!("provider=http url={url}/dns/?a=b token=c")).unwrap();
-    bearer.remove(&Clients, NAME, "one").await.unwrap();
+    bearer.remove(&ClientSettings::default(), NAME, "one").await.unwrap();
     assert_eq!(Vec::from_iter(requests.try_iter()), ["/present Basic YTpi", "/dns/cleanup?a=b Bearer c"]);
 }
 
 #[tokio::test]
 async fn failures_show_neither_the_url_nor_the_response() {
-    let add =
-        async |url: String| parse(&format!("provider=http url={url}/{CREDENTIAL}"))?.add(&Clients, NAME, "one").await;
+    let add = async |url: String| {
+        parse(&format!("provider=http url={url}/{CREDENTIAL}"))?.add(&ClientSettings::default(), NAME, "one").await
+    };
     for (status, copies, expected) in
         [(401, 1, "credentials"), (500, 1, "see its log"), (307, 1, "follows no redirect"), (200, 40_000, "over 1 MiB")]
     {

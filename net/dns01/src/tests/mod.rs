@@ -9,23 +9,11 @@ mod lookups;
 mod rfc2136;
 mod server;
 
-use crate::{HttpClients, Result, Solver};
+use crate::{Result, Solver};
 
 const NAME: &str = "_acme-challenge.shop.example.test";
 /// Valid base64, which no error may show.
 const CREDENTIAL: &str = "c2VjcmV0IGtleSBvZiB0aGUgdGVzdHM=";
-
-struct Clients;
-
-impl HttpClients for Clients {
-    fn client(&self, _: &str) -> std::result::Result<reqwest::Client, String> {
-        let tls = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let tls =
-            tls.with_safe_default_protocol_versions().unwrap().with_root_certificates(rustls::RootCertStore::empty());
-        let builder = reqwest::Client::builder().tls_backend_preconfigured(tls.with_no_client_auth());
-        Ok(builder.no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap())
-    }
-}
 
 /// Spaces separate the lines.
 fn parse(lines: &str) -> Result<Solver> {

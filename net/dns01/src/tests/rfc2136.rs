@@ -5,9 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::tsig::TsigAlgorithm;
 use hickory_proto::rr::{DNSClass, TSigResponseContext, TSigner};
+use skep_http::ClientSettings;
 
 use super::server::{Records, bind};
-use super::{CREDENTIAL, Clients, NAME, assert_fails, parse};
+use super::{CREDENTIAL, NAME, assert_fails, parse};
 use crate::parse_name;
 
 fn signer(key: &str) -> TSigner {
@@ -49,10 +50,10 @@ async fn start(reply_key: Option<&'static str>) -> String {
 async fn updates_change_only_their_own_value() {
     let solver = parse(&start(Some(CREDENTIAL)).await).unwrap();
     for value in ["one", "two", "one"] {
-        solver.add(&Clients, NAME, value).await.unwrap();
+        solver.add(&ClientSettings::default(), NAME, value).await.unwrap();
     }
     solver.check(NAME, "one").await.unwrap();
-    solver.remove(&Clients, NAME, "one").await.unwrap();
+    solver.remove(&ClientSettings::default(), NAME, "one").await.unwrap();
     assert_fails(solver.check(NAME, "one").await, "does not have");
     solver.check(NAME, "two").await.unwrap();
 }
@@ -61,7 +62,7 @@ async fn updates_change_only_their_own_value() {
 async fn a_success_without_a_valid_signature_is_a_failure() {
     for reply_key in [None, Some("b3RoZXI=")] {
         let solver = parse(&start(reply_key).await).unwrap();
-        assert_fails(solver.add(&Clients, NAME, "one").await, "without a valid signature");
+        assert_fails(solver.add(&ClientSettings::default(), NAME, "one").await, "without a valid signature");
     }
 }
 
@@ -73,6 +74,6 @@ async fn errors_name_the_setting_to_correct() {
         (format!("{secret} zone=other.test"), NAME, "correct the secret's zone"),
         (secret, "a.other.test", "check the secret's server"),
     ] {
-        assert_fails(parse(&secret).unwrap().add(&Clients, name, "one").await, expected);
+        assert_fails(parse(&secret).unwrap().add(&ClientSettings::default(), name, "one").await, expected);
     }
 }

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use reqwest::Url;
 
-use super::redirect::host_as_ip_address;
+use crate::resolver::host_as_ip_address;
 
 /// The proxy settings of this process.
 #[derive(Debug, Clone)]
-pub(super) struct Proxies {
+pub struct Proxies {
     http: Option<Url>,
     https: Option<Url>,
     /// The entries of `NO_PROXY`, in lower case.
@@ -19,7 +19,7 @@ pub(super) struct Proxies {
 impl Proxies {
     /// Reads the proxy environment variables. The error names the invalid one.
     #[allow(clippy::disallowed_methods, reason = "proxies belong to the process, not to the user of a request")]
-    pub(super) fn from_env() -> Result<Self, String> {
+    pub fn from_env() -> Result<Self, String> {
         Self::parse(|name| std::env::var(name).ok())
     }
 
@@ -42,7 +42,7 @@ impl Proxies {
     }
 
     /// The proxy for a request; `None` for a direct connection.
-    pub(super) fn proxy_for_url(&self, url: &Url) -> Option<Url> {
+    pub(crate) fn proxy_for_url(&self, url: &Url) -> Option<Url> {
         let is_loopback =
             url.host_str() == Some("localhost") || host_as_ip_address(url).is_some_and(|it| it.is_loopback());
         if is_loopback || self.exceptions.iter().any(|exception| no_proxy_matches(exception, url)) {

@@ -1,4 +1,4 @@
-//! TLS client configuration: the system's certificate authorities, and those kept for one registry.
+//! TLS client configuration: the system's certificate authorities, and those configured for one host.
 //!
 //! Trusts the bundle of the settings, or the first system bundle that exists, or else Mozilla's list as compiled in. As
 //! in Go, the files in `SSL_CERT_DIR` or the system's certificate directories count too. For HOST it also trusts every
@@ -17,9 +17,10 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use skep_common::files::files_with_extension;
 use skep_common::tls::AnyServer;
 
-use super::settings::RegistrySettings;
+use crate::settings::ClientSettings;
 
 const BUNDLES: [&str; 6] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -46,21 +47,22 @@ pub fn tls_client(
 
 /// TLS configurations for one host and for the hosts it refers to.
 #[derive(Debug)]
-pub(super) struct HostTls {
-    pub(super) own: ClientConfig,
+pub struct HostTls {
+    /// The configuration for the host itself.
+    pub for_host: ClientConfig,
     /// The configuration for other hosts, without the client certificate; set only if there is one.
-    pub(super) others: Option<ClientConfig>,
+    pub others: Option<ClientConfig>,
 }
 
 /// The TLS configuration for one host. The error names the file at fault.
-pub(super) fn tls_config_for_host(host: &str, settings: &RegistrySettings, verify: bool) -> Result<HostTls, String> {
+pub fn tls_config_for_host(host: &str, settings: &ClientSettings, verify: bool) -> Result<HostTls, String> {
     let own: Vec<PathBuf> = settings.certificate_directories.iter().map(|directory| directory.join(host)).collect();
     let authorities: Vec<PathBuf> = own.iter().flat_map(|directory| files_with_extension(directory, "crt")).collect();
     let certificate = own.iter().flat_map(|directory| files_with_extension(directory, "cert")).next();
     let key = certificate.as_ref().map(|path| path.with_extension("key"));
     let verifier = build_verifier(settings.certificate_bundle.as_deref(), &authorities, verify)?;
     let others = certificate.is_some().then(|| build_client_config(Arc::clone(&verifier), None)).transpose()?;
-    Ok(HostTls { own: build_client_config(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
+    Ok(HostTls { for_host: build_client_config(verifier, certificate.as_deref().zip(key.as_deref()))?, others })
 }
 
 /// Builds the server certificate verifier; without `verify` it accepts any server. Per-host CAs are read and an
@@ -136,7 +138,7 @@ struct SystemVerifier {
     signatures: AnyServer,
     /// Replaces the system's bundle and directories.
     bundle: Option<PathBuf>,
-    /// The CAs configured for this registry host.
+    /// The CAs configured for this host.
     own: Vec<CertificateDer<'static>>,
     /// The per-host CAs plus the CA bundle.
     bundled: OnceLock<Result<TrustStore, String>>,
@@ -222,15 +224,6 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
     read.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The files in a directory with this extension, sorted by name; empty if it cannot be read.
-pub(crate) fn files_with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|found| found == extension));
-    paths.sort();
-    paths
-}
-
 /// Makes ring the TLS library's default, for code in other crates that asks for one.
 pub fn install_crypto_provider() {
     // If a provider is already installed, it is the same one: no other is compiled in.
@@ -242,8 +235,8 @@ pub fn install_crypto_provider() {
 mod tests {
     use super::*;
 
-    fn settings(certificate_directories: Vec<PathBuf>) -> RegistrySettings {
-        RegistrySettings { certificate_directories, ..RegistrySettings::default() }
+    fn settings(certificate_directories: Vec<PathBuf>) -> ClientSettings {
+        ClientSettings { certificate_directories, ..ClientSettings::default() }
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
+use reqwest::Url;
 use reqwest::dns::{Addrs, Resolve, Resolving};
 use skep_common::resolv_conf::ResolvConf;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -37,7 +38,7 @@ pub struct Resolver {
 
 /// Which addresses a name may resolve to, depending on where the name came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AddressScope {
+pub enum AddressScope {
     /// From the user: any address.
     Anywhere,
     /// From a server on this host: any address except cloud metadata services.
@@ -49,7 +50,7 @@ pub(super) enum AddressScope {
 impl AddressScope {
     /// The scope for names in a response from this peer address. The other addresses of the sender's name prove
     /// nothing: the sender's own name server supplies them and can change them on each query (DNS rebinding).
-    pub(super) fn for_response_from(address: Option<SocketAddr>) -> AddressScope {
+    pub fn for_response_from(address: Option<SocketAddr>) -> AddressScope {
         match address.map(|address| address.ip()) {
             // The user chose this address, and the server may refer to itself.
             Some(address) if is_cloud_metadata(address) => AddressScope::Anywhere,
@@ -99,12 +100,6 @@ pub async fn resolve_host_name(name: &str) -> Result<Vec<IpAddr>, String> {
     Resolver::default().lookup_host(name).await.map_err(|error| error.to_string())
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `resolve_host_name`")]
-pub async fn addresses_of(name: &str) -> Result<Vec<IpAddr>, String> {
-    resolve_host_name(name).await
-}
-
 /// Blocking version of [`resolve_host_name`]. It runs on a separate thread, so the caller may be inside any async runtime.
 ///
 /// # Errors
@@ -118,23 +113,22 @@ pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
     done.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `resolve_blocking`")]
-pub fn addresses_of_now(name: &str) -> Result<Vec<IpAddr>, String> {
-    resolve_blocking(name)
-}
-
 type LookupError = Box<dyn StdError + Send + Sync>;
 
+/// The URL's host, if it is an IP literal.
+pub fn host_as_ip_address(url: &Url) -> Option<IpAddr> {
+    url.host_str()?.trim_start_matches('[').trim_end_matches(']').parse().ok()
+}
+
 /// Whether an address is loopback, unspecified, link-local or a cloud metadata address.
-pub(super) fn is_internal_address(address: IpAddr) -> bool {
+pub fn is_internal_address(address: IpAddr) -> bool {
     let address = address.to_canonical();
     address.is_loopback() || address.is_unspecified() || is_cloud_metadata(address)
 }
 
 /// Whether an address may be a cloud metadata service: link-local addresses, and the non-link-local ones of Amazon
 /// (IPv6), Alibaba, Azure and Oracle.
-pub(super) fn is_cloud_metadata(address: IpAddr) -> bool {
+pub fn is_cloud_metadata(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             address.is_link_local()
@@ -148,7 +142,7 @@ pub(super) fn is_cloud_metadata(address: IpAddr) -> bool {
 
 impl Resolver {
     /// A resolver that returns only addresses within `reach`.
-    pub(super) fn with_scope(reach: AddressScope) -> Resolver {
+    pub(crate) fn with_scope(reach: AddressScope) -> Resolver {
         Resolver { hosts: "/etc/hosts".into(), configuration: "/etc/resolv.conf".into(), reach }
     }
 

@@ -1,0 +1,20 @@
+//! Outgoing connections: the HTTP client, its trusted certificates and proxies, and a DNS resolver for a static binary.
+//!
+//! The proxy variables and `SSL_CERT_DIR` apply to the whole process, so this crate reads them from the environment.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
+
+mod client;
+mod proxy;
+mod resolver;
+mod settings;
+mod tls;
+
+pub use client::{build_client, http_client};
+pub use proxy::Proxies;
+pub use resolver::{
+    AddressScope, Resolver, host_as_ip_address, is_cloud_metadata, is_internal_address, resolve_blocking,
+    resolve_host_name,
+};
+pub use settings::ClientSettings;
+pub use tls::{HostTls, install_crypto_provider, tls_client, tls_config_for_host};

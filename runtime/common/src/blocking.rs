@@ -1,0 +1,73 @@
+//! Runs blocking work on tokio's blocking thread pool. Once started, the work completes even if its caller is cancelled.
+
+use tokio::sync::oneshot;
+use tokio::task::{JoinError, JoinHandle};
+
+/// Blocking work panicked, or the runtime shut down before it started.
+#[derive(Debug, thiserror::Error)]
+#[error("a background task did not complete")]
+pub struct Interrupted(#[source] Option<JoinError>);
+
+/// Runs `work` in the caller's tracing span, and returns its result.
+///
+/// # Errors
+/// The work did not complete.
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Interrupted> {
+    let span = tracing::Span::current();
+    let (task, mut result) = spawn(move || span.in_scope(work));
+    let error = task.await.err();
+    result.try_recv().map_err(|_| Interrupted(error))
+}
+
+/// [`run_blocking`] for callers whose error type cannot express [`Interrupted`].
+///
+/// # Panics
+/// If the work did not complete. A panic of `work` continues with its own payload.
+pub async fn run_blocking_or_unwind<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    run_blocking(work).await.unwrap_or_else(|error| match error {
+        Interrupted(Some(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        cancelled => std::panic::resume_unwind(Box::new(cancelled)),
+    })
+}
+
+/// Starts `work` immediately, outside the caller's span, which it may outlive. The receiver gets nothing if the work does
+/// not complete.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
+    spawn(work).1
+}
+
+fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> (JoinHandle<()>, oneshot::Receiver<T>) {
+    // Type-erased, because tokio's function is monomorphized into dozens of functions for each closure and result type.
+    fn spawn_boxed(work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
+        tokio::task::spawn_blocking(work)
+    }
+    let (sender, result) = oneshot::channel();
+    (spawn_boxed(Box::new(move || drop(sender.send(work())))), result)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use tracing::{Dispatch, Instrument, Span, dispatcher};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn panic_becomes_an_error_or_unwinds_with_its_payload() {
+        let work = || -> u8 { std::panic::resume_unwind(Box::new("payload")) };
+        assert!(run_blocking(work).await.is_err());
+        assert!(spawn_blocking(work).await.is_err());
+        let panic = tokio::spawn(run_blocking_or_unwind(work)).await.unwrap_err().into_panic();
+        assert_eq!(panic.downcast_ref(), Some(&"payload"));
+    }
+
+    #[tokio::test]
+    async fn work_runs_in_the_span_of_the_caller() {
+        let subscriber = Dispatch::new(tracing_subscriber::registry());
+        let _default = dispatcher::set_default(&subscriber);
+        let span = tracing::info_span!("caller");
+        let expected = span.id().unwrap();
+        let work = move || dispatcher::with_default(&subscriber, || Span::current().id());
+        assert_eq!(run_blocking(work).instrument(span).await.unwrap(), Some(expected));
+    }
+}
