@@ -1,6 +1,5 @@
 //! Swarm secrets and configs: create, inspect, list, update, roll back and remove. A secret's content is write-only.
 
-use crate::convert::template::LOOKUPS;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +10,7 @@ use skep_cluster::api::{
 pub use skep_cluster::model::BlobKind;
 use skep_cluster::model::blob_references;
 use skep_common::names::natural_order;
+use skep_worker::TEMPLATE_LOOKUPS;
 
 use crate::client::Swarm;
 use crate::docker::blob::{self as docker, ContentVersion, Data};
@@ -92,12 +92,6 @@ impl Swarm {
         Ok(to_docker_blob(&self.client().get_blob(request).await?.blob.unwrap_or_default()))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `get_secret_or_config`")]
-    pub async fn blob(&self, kind: BlobKind, name: &str) -> Result<docker::Blob> {
-        self.get_secret_or_config(kind, name).await
-    }
-
     /// Lists the matching secrets or configs, sorted by name.
     ///
     /// # Errors
@@ -151,18 +145,6 @@ impl Swarm {
         Ok(self.client().update_blob(to_update_request(kind, &blob, version, spec)?).await?.into())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `update_secret_or_config_spec`")]
-    pub async fn respecify_blob(
-        &self,
-        kind: BlobKind,
-        name: &str,
-        version: u64,
-        spec: &docker::BlobSpec,
-    ) -> Result<NewVersion> {
-        self.update_secret_or_config_spec(kind, name, version, spec).await
-    }
-
     /// Rolls the content back to `version`, or to the one before the current version.
     ///
     /// # Errors
@@ -204,12 +186,6 @@ impl Swarm {
             version: version.clone(),
         });
         Ok(versions.collect())
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `list_content_versions`")]
-    pub async fn blob_history(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
-        self.list_content_versions(kind, name).await
     }
 
     /// Removes a secret or config that no service uses.
@@ -284,7 +260,7 @@ pub(crate) fn to_update_request(
 
 /// Validates a template up front, so that its author sees the error instead of a task failing later.
 fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
-    let lookups = LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
+    let lookups = TEMPLATE_LOOKUPS.map(|name| (name, Box::new(|_: &str| Ok(String::new())) as Lookup));
     let text =
         std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template must be UTF-8 text")))?;
     match (template::compile_with_lookups(text, lookups.into()), kind) {

@@ -12,6 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::error::{Error, Result};
 
+#[allow(deprecated)]
+pub use crate::compat::boolean;
+
 /// All filters of one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filters(BTreeMap<String, Vec<String>>);
@@ -38,21 +41,9 @@ impl Filters {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `reject_unknown_keys`")]
-    pub fn accept(&self, known: &[&str]) -> Result<()> {
-        self.reject_unknown_keys(known)
-    }
-
     /// Whether any value of this key matches; true if the key has no filter.
     pub fn any_value_matches(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
         self.0.get(key).is_none_or(|values| values.iter().any(|value| holds(value)))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `any_value_matches`")]
-    pub fn any(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
-        self.any_value_matches(key, holds)
     }
 
     /// The values given for a key.
@@ -71,12 +62,6 @@ impl Filters {
             Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
             None => labels.contains_key(wanted),
         })
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `all_labels_match`")]
-    pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.all_labels_match(key, labels)
     }
 
     /// Whether the labels match the `label` filter and do not match `label!`, if given.
@@ -117,12 +102,6 @@ impl Filters {
         self.validate_values_with(key, |value| possible.contains(&value))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `validate_values`")]
-    pub fn check(&self, key: &str, possible: &[&str]) -> Result<()> {
-        self.validate_values(key, possible)
-    }
-
     /// Rejects values of a key that cannot be parsed.
     ///
     /// # Errors
@@ -146,12 +125,6 @@ pub fn parse_go_bool(text: &str) -> Option<bool> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,
     }
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `parse_go_bool`")]
-pub fn boolean(text: &str) -> Option<bool> {
-    parse_go_bool(text)
 }
 
 /// The name matcher that [`Filters::names`] returns.

@@ -1,12 +1,7 @@
-//! Information about this host (memory, OS release, cgroup version, hostname), read on each call. Used by `info`, by
-//! the worker, and for limits given as a share of the host.
+//! Information about this host (memory, OS release, cgroup version, hostname), read on each call. Used by `info`,
+//! and for limits given as a share of the host.
 
-use skep_net::{Backend, Net};
-
-/// Bytes of memory that this machine has; 0 where that cannot be read.
-pub fn memory_bytes() -> u64 {
-    skep_common::procfs::memory_total_bytes()
-}
+pub use skep_base::host::{hostname, load_balancer, memory_bytes};
 
 /// The machine's id (machine-id(5)), if it has one.
 pub(crate) fn machine_id() -> String {
@@ -43,17 +38,4 @@ pub(crate) fn open_file_count() -> i64 {
 /// `1` or `2`.
 pub(crate) fn cgroup_version() -> &'static str {
     if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }
-}
-
-/// This node's name: that of its UTS namespace.
-pub fn hostname() -> String {
-    nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
-}
-
-/// The load balancer's name, for `info` and for the managers.
-pub fn load_balancer(net: &Net) -> &'static str {
-    match net.load_balancer() {
-        Backend::Ipvs => "ipvs",
-        Backend::Nftables => "nftables",
-    }
 }

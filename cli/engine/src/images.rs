@@ -18,10 +18,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use skep_base::image_events::{log_removal_events, pull_and_log_event};
 use skep_image::{
-    Image, ImageConfig, ImageId, Platform, Progress, PullError, PullOptions, Pulled, Reference, Removed, StoreError,
+    Image, ImageConfig, ImageId, Platform, Progress, PullOptions, Pulled, Reference, Removed, StoreError,
 };
-use skep_runtime::{Runtime, Subject};
+use skep_runtime::Subject;
 
 pub use self::archive::{LoadImages, SaveImages};
 pub use self::build::{BuildImage, BuildStreams};
@@ -306,56 +307,6 @@ impl Engine {
         runtime.journal().pruned(Subject::Image, space_reclaimed);
         Ok(PrunedImages { images_deleted: removed.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
     }
-}
-
-/// Pulls an image and logs a `pull` event.
-///
-/// # Errors
-/// As [`skep_image::pull`].
-pub(crate) async fn pull_and_log_event(
-    runtime: &Runtime,
-    reference: &Reference,
-    options: &PullOptions,
-    progress: &dyn Progress,
-) -> Result<Pulled, PullError> {
-    let pulled = skep_image::pull(runtime.images(), reference, options, progress).await?;
-    let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled.id);
-    let told = run_blocking(move || {
-        let labels = runtime.images().image(&id)?.config.labels;
-        runtime.journal().record_image_event(
-            "pull",
-            &reference.familiar_reference(),
-            &reference.familiar_name(),
-            &labels,
-        );
-        // A reference by digest never becomes stale.
-        if reference.digest().is_none() {
-            runtime.images().set_last_checked_at(&id, Timestamp::now())?;
-        }
-        Ok(())
-    });
-    // It may be removed again by now.
-    told.await.ok();
-    Ok(pulled)
-}
-
-/// Writes `untag` and `delete` events for the `known` images to the journal.
-pub(crate) fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
-    for removed in removed {
-        let (action, image) = match removed {
-            Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),
-            // Layers go, too, of which there are no events.
-            Removed::Deleted(id) => ("delete", known.iter().find(|image| image.id.to_string() == *id)),
-        };
-        if let Some(image) = image {
-            let id = image.id.to_string();
-            runtime.journal().record_image_event(action, &id, &id, &image.config.labels);
-        }
-    }
-}
-
-fn has_reference(image: &Image, name: &str) -> bool {
-    image.references.iter().chain(&image.repo_digests).any(|reference| reference.familiar_reference() == name)
 }
 
 fn to_docker_deleted(removed: Removed) -> docker::Deleted {

@@ -29,7 +29,7 @@ impl Engine {
     /// The caller is not root, or the records of containers or images cannot be read.
     pub async fn info(&self) -> Result<Info> {
         let engine = self.clone();
-        let machine = tokio::task::spawn_blocking(move || engine.machine_info()).await;
+        let machine = skep_common::blocking::run_blocking(move || engine.machine_info()).await;
         let mut info = machine.map_err(|failure| {
             crate::Error::new(
                 crate::ErrorKind::Internal,

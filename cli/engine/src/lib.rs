@@ -6,8 +6,8 @@
 //! agent ────────┘              └────→ cluster (the swarm)
 //! ```
 //!
-//! Called by the CLI, by the other front ends, and by the swarm agent (the [`skep_cluster::executor::Executor`] is
-//! implemented here).
+//! Called by the CLI, by the other front ends, and by the swarm agent, whose [`skep_cluster::executor::Executor`] is
+//! in `skep-worker`.
 //!
 //! Invariants:
 //! - **It prints nothing, reads no environment, knows no command line, keeps no global state, ends no process.** The
@@ -23,12 +23,12 @@ mod advertised;
 pub mod agent;
 pub mod blobs;
 mod client;
+mod compat;
 pub mod compose;
 pub mod containers;
 mod convert;
 mod engine;
 pub mod events;
-mod executor;
 pub mod filters;
 mod firewall;
 pub mod host;
@@ -41,7 +41,6 @@ pub mod migrate;
 pub mod mount;
 pub mod networks;
 pub mod nodes;
-mod ports;
 pub mod proxy;
 mod reconnect;
 mod reexec;

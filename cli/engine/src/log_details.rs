@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use skep_cluster::api::GetTaskRequest;
 use skep_cluster::model::Task;
 use skep_runtime::log_attributes;
+use skep_worker::task_container_labels;
 
 use crate::client::Swarm;
-use crate::convert::task_to_container;
 use crate::error::Result;
 
 /// Log attributes by name.
@@ -45,7 +45,7 @@ impl Swarm {
         let found = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
         let task = Task::from(found.task.unwrap_or_default());
         let options = task.log_driver().map(|driver| driver.options.clone()).unwrap_or_default();
-        Ok(log_attributes(&options, &task_to_container::task_container_labels(&task), &task.spec.container.env)?)
+        Ok(log_attributes(&options, &task_container_labels(&task), &task.spec.container.env)?)
     }
 }
 

@@ -12,6 +12,9 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 
+#[allow(deprecated)]
+pub use crate::compat::kept_login;
+
 /// A login request.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -51,12 +54,6 @@ pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<O
     let kept = skep_image::stored_login(server, &CredentialFiles::for_environment(environment))?;
     let server = server.map(str::to_owned);
     Ok(kept.map(|kept| Login { username: kept.username, password: kept.password, server }))
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `stored_login`")]
-pub fn kept_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
-    stored_login(server, environment)
 }
 
 /// Verifies a username and password with a registry, and stores them.

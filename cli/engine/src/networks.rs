@@ -5,7 +5,6 @@ mod list;
 mod remove;
 mod status;
 
-use crate::convert::network;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -23,14 +22,16 @@ pub use self::remove::{PruneNetworks, PrunedNetworks};
 pub use self::status::{Status, status};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
-#[allow(deprecated)]
-pub use crate::containers::connect::Joining;
 pub use crate::containers::connect::PendingConnection;
-pub(crate) use crate::convert::network::{BRIDGE_OPTION, VXLAN_OPTION};
+use crate::convert::network;
+pub(crate) use crate::convert::network::BRIDGE_OPTION;
 use crate::docker::network::{CreateRequest, IpamConfig as IpamPool, Network};
 use crate::docker::{reject_if_set, reject_unknown_fields};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+
+#[allow(deprecated)]
+pub use crate::compat::Joining;
 
 /// The timeout for asking the swarm whether a name is taken. Local networks can be created without its response.
 const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,12 +87,6 @@ impl Engine {
     /// As [`Self::create_network`].
     pub fn create_network_blocking(&self, request: &CreateRequest) -> Result<Option<String>> {
         self.create_local_network(request, false)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `create_network_blocking`")]
-    pub fn begin_network(&self, request: &CreateRequest) -> Result<Option<String>> {
-        self.create_network_blocking(request)
     }
 
     /// Creates a network migrated from another engine on this host, which still holds its addresses.
@@ -181,12 +176,6 @@ impl Engine {
             Some(view) => Ok(Some(network::local_view_to_docker(&view))),
             None => Err(network_not_found_error(name)),
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `inspect_network_blocking`")]
-    pub fn begin_network_inspection(&self, name: &str) -> Result<Option<Network>> {
-        self.inspect_network_blocking(name)
     }
 
     /// Inspects a swarm network from the swarm's state, or else from this host's.

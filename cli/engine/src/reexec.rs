@@ -10,7 +10,6 @@ use tracing_subscriber::EnvFilter;
 
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
-use crate::executor::upgrade::watchdog;
 use crate::swarm::serve::AgentOptions;
 use crate::{proxy, volume_data};
 
@@ -85,7 +84,8 @@ fn run_proxy(arguments: &[OsString]) -> Result<(), String> {
 
 fn run_watchdog(arguments: &[OsString]) -> Result<(), String> {
     init_logging("warn");
-    watchdog::run_process(arguments).map_err(|error| format!("the watchdog exits: {}", crate::error::chain_of(&error)))
+    skep_worker::run_upgrade_watchdog(arguments)
+        .map_err(|error| format!("the watchdog exits: {}", crate::error::chain_of(&error)))
 }
 
 fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
@@ -93,7 +93,7 @@ fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
     nix::unistd::setsid().ok();
     cgroup::leave_callers_unit();
     skep_net::raise_open_file_limit();
-    skep_image::install_crypto_provider();
+    skep_http::install_crypto_provider();
     let options = AgentOptions {
         registries: Box::new(|| PullOptions::for_environment(&Environment::of_current_process())),
         time_scale: None,

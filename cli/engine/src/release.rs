@@ -3,20 +3,21 @@
 mod signature;
 
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use skep_image::Digest;
+use skep_image::archive::{Archive, Kind, Options};
+use skep_worker::installation::BINARY_BYTES_MAX;
+pub use skep_worker::installation::{installed_binary, manifest, package_marker, prefix_of, previous_binary};
 
 pub use self::signature::{RELEASE_KEY_PATH, ReleaseKey};
 use crate::error::{Error, Result};
 
 const CHECKSUMS: &str = "SHA256SUMS";
 const SIGNATURE: &str = "SHA256SUMS.asc";
-/// Far above the size of a release; limits the memory that a corrupt archive can make this process allocate.
-pub(crate) const BINARY_BYTES_MAX: u64 = 512 << 20;
 
 /// The tarballs of one version.
 #[derive(Debug, Clone)]
@@ -162,44 +163,19 @@ impl Tarball {
 }
 
 fn extract_binary(archive: &[u8]) -> io::Result<Vec<u8>> {
-    for entry in tar::Archive::new(GzDecoder::new(archive)).entries()? {
-        let entry = entry?;
-        if entry.header().entry_type().is_file() && entry.path()?.ends_with("bin/skep") {
-            if entry.size() > BINARY_BYTES_MAX {
+    let mut archive = Archive::new(BufReader::new(GzDecoder::new(archive)), Options::FILES);
+    while let Some(entry) = archive.next_entry()? {
+        let is_binary = Path::new(&*String::from_utf8_lossy(&entry.path)).ends_with("bin/skep");
+        if is_binary && entry.kind == Kind::File && entry.sparse.is_none() {
+            if entry.size > BINARY_BYTES_MAX {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
             let mut content = Vec::new();
-            return entry.take(BINARY_BYTES_MAX).read_to_end(&mut content).map(|_| content);
+            archive.read_entry_data(entry.size, |piece| content.write_all(piece))?;
+            return Ok(content);
         }
     }
     Err(io::ErrorKind::NotFound.into())
-}
-
-/// The file whose presence says that a deb or rpm owns the installation below `prefix`.
-pub fn package_marker(prefix: &Path) -> PathBuf {
-    prefix.join("share/skep/packaged")
-}
-
-/// The list of the files that `system install` has put below `prefix`.
-pub fn manifest(prefix: &Path) -> PathBuf {
-    prefix.join("share/skep/installed-files")
-}
-
-/// The prefix of the installation that `binary` belongs to; `None` for a binary that was copied by hand.
-pub fn prefix_of(binary: &Path) -> Option<&Path> {
-    let prefix = binary.parent()?.parent().filter(|_| binary.ends_with("bin/skep"))?;
-    (package_marker(prefix).exists() || manifest(prefix).exists()).then_some(prefix)
-}
-
-/// The file that a restart executes, for a process that was started from `started_from`. A package supersedes /usr/local.
-pub fn installed_binary(started_from: &Path) -> PathBuf {
-    let is_superseded = started_from == Path::new("/usr/local/bin/skep") && package_marker(Path::new("/usr")).exists();
-    if is_superseded { PathBuf::from("/usr/bin/skep") } else { started_from.to_owned() }
-}
-
-/// Where `swarm upgrade` keeps the binary that ran before `binary`.
-pub fn previous_binary(binary: &Path) -> PathBuf {
-    binary.with_file_name(".skep.previous")
 }
 
 #[cfg(test)]

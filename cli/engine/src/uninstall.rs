@@ -9,6 +9,7 @@ use nix::unistd::Pid;
 use skep_common::files::{FileLock, directory_size, mounts_in_tree};
 use skep_runtime::kernel::remove_with_mounts;
 use skep_runtime::{Roots, Runtime};
+use skep_worker::agent_lock_path;
 
 use crate::ErrorKind;
 use crate::engine::Engine;
@@ -58,7 +59,15 @@ impl Engine {
 
     /// The process id of this node's agent, if one is running.
     pub fn agent_pid(&self) -> Option<i32> {
-        FileLock::holder(&self.agent_lock_path()).and_then(|pid| i32::try_from(pid).ok())
+        skep_worker::agent_pid(&self.roots().root)
+    }
+
+    /// Keeps the watchdog of a running upgrade from restoring and starting the agent. Call it before uninstalling.
+    ///
+    /// # Errors
+    /// The upgrade's record cannot be removed.
+    pub fn cancel_upgrade_rollback(&self) -> Result<()> {
+        skep_worker::cancel_upgrade_rollback(&self.roots().root)
     }
 
     /// Stops the agent, the proxy and all containers, and removes their links, firewall rules, cgroups and the run root. Stored data stays.
@@ -71,7 +80,7 @@ impl Engine {
         roots.check_run_root()?;
         if let Some(pid) = self.agent_pid() {
             kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
-            if matches!(FileLock::existing_within(&self.agent_lock_path(), AGENT_TIMEOUT), Ok(None)) {
+            if matches!(FileLock::existing_within(&agent_lock_path(&roots.root), AGENT_TIMEOUT), Ok(None)) {
                 let message = format!("the agent (pid {pid}) does not exit: kill it and try again");
                 return Err(Error::new(ErrorKind::Timeout, message));
             }
@@ -91,10 +100,6 @@ impl Engine {
     pub fn delete_stored_data(&self) -> Result<Vec<PathBuf>> {
         self.require_root()?;
         remove_skep_directory_entries(&self.roots().root, DATA_ENTRIES)
-    }
-
-    fn agent_lock_path(&self) -> PathBuf {
-        self.roots().root.join("swarm.lock")
     }
 }
 

@@ -1,21 +1,19 @@
 //! Volumes: create, inspect, list, remove, prune.
 
-pub(crate) mod marks;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use skep_base::mount::validate_volume_driver;
 use skep_common::files::directory_size;
 use skep_runtime::config::MountType;
 use skep_runtime::{Subject, Volume};
+use skep_worker::volume_data::prune_protection;
 
-use self::marks::prune_protection;
 use crate::docker::container::Summary;
 use crate::docker::{reject_unknown_fields, volume as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::mount::validate_volume_driver;
 
 /// Selects the unused volumes to prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,12 +47,6 @@ impl PruneVolumes {
         volume.options.is_empty()
             && (includes_named || volume.anonymous)
             && self.filters.matches_label_filters(&docker_labels(volume))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `includes_named_volumes`")]
-    pub fn all(&self) -> Result<bool> {
-        self.includes_named_volumes()
     }
 }
 

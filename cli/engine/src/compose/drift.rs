@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use skep_cluster::model::VXLAN_OPTION;
 use skep_compose::model::Texts;
 
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 use crate::docker::volume::{self, Volume};
-use crate::networks::{BRIDGE_OPTION, VXLAN_OPTION};
+use crate::networks::BRIDGE_OPTION;
 
 /// Labels with this prefix record which tool created an object and are not part of its configuration.
 const TOOL_LABEL_PREFIX: &str = "com.docker.";

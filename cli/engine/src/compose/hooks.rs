@@ -2,43 +2,18 @@
 
 use std::time::Duration;
 
+use skep_base::hooks::exec_lifecycle_hooks;
 use skep_cluster::model::GRACE_DEFAULT_NS;
 use skep_compose::model::{Hook, Service};
-use skep_runtime::{ExecOptions, Output, Runtime};
+use skep_runtime::ExecOptions;
 
 use super::shared::to_env_list;
 use crate::blocking::run_blocking;
 use crate::engine::Engine;
-use crate::error::{Error, Result};
-use crate::streams::AsyncSession;
+use crate::error::Result;
 
 /// The minimum time for `pre_stop` hooks: with no grace period they would not even start.
 const PRE_STOP_MIN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Runs hooks in order. Used for local containers and for swarm tasks.
-///
-/// # Errors
-/// One cannot be run, or fails.
-pub(crate) async fn exec_lifecycle_hooks(
-    runtime: &Runtime,
-    container: &str,
-    when: &str,
-    hooks: Vec<ExecOptions>,
-) -> Result<()> {
-    for options in hooks {
-        let command = options.args.join(" ");
-        let (runtime, container) = (runtime.clone(), container.to_owned());
-        let mut session = AsyncSession::new(run_blocking(move || Ok(runtime.exec(&container, &options)?)).await?)?;
-        while let Some(output) = session.next().await? {
-            if let Output::Ended(code) = output
-                && code != 0
-            {
-                return Err(Error::conflict(format!("{when} hook {command:?} exited ({code})")));
-            }
-        }
-    }
-    Ok(())
-}
 
 fn to_exec_options(hook: &Hook) -> ExecOptions {
     ExecOptions {

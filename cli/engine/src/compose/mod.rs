@@ -8,7 +8,7 @@ mod extensions;
 mod fingerprint;
 #[cfg(test)]
 pub(crate) mod fixture;
-pub(crate) mod hooks;
+mod hooks;
 mod labels;
 mod needs;
 mod networks;
@@ -22,18 +22,18 @@ use std::fmt;
 
 use skep_compose::Project;
 
+pub use self::fingerprint::service_config_hash;
+pub use self::labels::project_from_containers;
+pub use self::request::ContainerInstance;
+pub use self::stop::Down;
+pub use self::up::{Recreate, Up};
 use crate::containers::{CreateContainer, ListContainers};
 use crate::docker::container::Summary;
 use crate::engine::Engine;
 use crate::error::Result;
 
-pub use self::fingerprint::service_config_hash;
-pub use self::labels::project_from_containers;
-pub use self::request::ContainerInstance;
 #[allow(deprecated)]
-pub use self::request::Which;
-pub use self::stop::Down;
-pub use self::up::{Recreate, Up};
+pub use crate::compat::{ComposeNews as News, Which, image_of};
 
 /// The label that holds the project name, set on all of a project's objects.
 pub const PROJECT: &str = "com.docker.compose.project";
@@ -67,10 +67,6 @@ pub struct ProgressEvent {
     /// `Created`, `Started`, and so on.
     pub state: &'static str,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ProgressEvent`")]
-pub type News = ProgressEvent;
 
 impl fmt::Display for ProgressEvent {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -137,12 +133,6 @@ impl Engine {
         Ok(members)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `list_project_containers`")]
-    pub fn project_members(&self, project: &str) -> Result<Vec<Member>> {
-        self.list_project_containers(project)
-    }
-
     /// The container request for `compose run`. It publishes the service's ports only on request, since the service's
     /// own containers hold them.
     ///
@@ -162,12 +152,6 @@ pub fn service_image_name(project: &Project, service: &str) -> String {
         .get(service)
         .map(|found| shared::image_name_for_service(&project.name, service, found))
         .unwrap_or_default()
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `service_image_name`")]
-pub fn image_of(project: &Project, service: &str) -> String {
-    service_image_name(project, service)
 }
 
 /// Containers by their services, for those that refer to them.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_base::interface_options::INTERFACE_OPTION;
 use skep_compose::model::{Attachment, BlockRate, Condition, Port, Service};
 use skep_compose::{Project, Warning};
 
@@ -11,7 +12,6 @@ use super::shared::{
 };
 use super::{CONFIG_FILES, CONTAINER_NUMBER, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE, VERSION, WORKING_DIRECTORY};
 use crate::containers::CreateContainer;
-use crate::convert::container::networks::INTERFACE_OPTION;
 use crate::docker::create::{
     Config, CreateRequest, DeviceRequest, EndpointAddresses, EndpointSettings, HostConfig, LogConfig, NetworkingConfig,
     PortBinding, Resources, RestartPolicy, ThrottleDevice, Ulimit, WeightDevice,
@@ -71,10 +71,6 @@ pub enum ContainerInstance {
         has_ports: bool,
     },
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ContainerInstance`")]
-pub type Which = ContainerInstance;
 
 /// Rejects, or warns about, keys that are not supported on a single host.
 ///

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use skep_base::mount::Kind;
 use skep_compose::model::{DeviceRequest, HealthCheck, Limits, Mount, Network, Service, Texts, Variables};
 use skep_compose::values::{Bytes, Cpus};
 use skep_compose::{Project, Source, Warning};
@@ -12,7 +13,6 @@ use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker, BindOptions, ImageOptions, TmpfsOptions, VolumeOptions};
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig};
 use crate::error::{Error, Result};
-use crate::mount::Kind;
 
 /// The default mode of a secret's or config's file.
 pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;

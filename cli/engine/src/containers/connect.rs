@@ -17,10 +17,6 @@ pub struct PendingConnection {
     container: ContainerConfig,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `PendingConnection`")]
-pub type Joining = PendingConnection;
-
 impl Engine {
     /// Connects a container, running or not, to a network. On a swarm overlay it leases an address.
     ///

@@ -13,6 +13,9 @@ use crate::engine::Engine;
 use crate::error::Result;
 use crate::images::PlatformChoice;
 
+#[allow(deprecated)]
+pub use crate::compat::{Begun, Unfinished};
+
 /// A request to create a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -37,10 +40,6 @@ pub enum CreateProgress {
     OnOverlays(Box<PendingContainer>),
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `CreateProgress`")]
-pub type Begun = CreateProgress;
-
 /// A container that still needs an address lease from the swarm.
 pub struct PendingContainer {
     runtime: Runtime,
@@ -48,10 +47,6 @@ pub struct PendingContainer {
     /// Which of its endpoints are on networks of the swarm.
     overlays: Vec<usize>,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `PendingContainer`")]
-pub type Unfinished = PendingContainer;
 
 impl Engine {
     /// Validates a request without regard to which images, networks and containers exist.
@@ -105,12 +100,6 @@ impl Engine {
         Ok(CreateProgress::Made(CreateResponse { id: created.id, warnings: read.warnings }))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `begin_container_creation`")]
-    pub fn begin_container(&self, request: &CreateContainer) -> Result<CreateProgress> {
-        self.begin_container_creation(request)
-    }
-
     /// Leases overlay addresses from the swarm and creates the container.
     ///
     /// # Errors
@@ -127,24 +116,12 @@ impl Engine {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `finish_container_creation`")]
-    pub async fn finish_container(&self, unfinished: PendingContainer) -> Result<CreateResponse> {
-        self.finish_container_creation(unfinished).await
-    }
-
     /// A container's address leases from the swarm.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`].
     pub fn container_address_leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
         Ok(leases::container_leases(&self.runtime()?.record(name_or_id)?.0))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `container_address_leases`")]
-    pub fn leases(&self, name_or_id: &str) -> Result<Vec<leases::Lease>> {
-        self.container_address_leases(name_or_id)
     }
 }
 

@@ -47,10 +47,4 @@ impl Engine {
     pub fn check_ready_for_exec(&self, name_or_id: &str) -> Result<()> {
         Ok(self.runtime()?.resolve_exec_target(name_or_id).map(drop)?)
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `check_ready_for_exec`")]
-    pub fn require_exec(&self, name_or_id: &str) -> Result<()> {
-        self.check_ready_for_exec(name_or_id)
-    }
 }

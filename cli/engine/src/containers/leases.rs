@@ -209,12 +209,6 @@ impl Engine {
             );
         }
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `release_address_leases`")]
-    pub async fn release(&self, leases: &[Lease]) {
-        self.release_address_leases(leases).await
-    }
 }
 
 /// The DNS names of a container other than its name, as on local networks.

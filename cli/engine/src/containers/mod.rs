@@ -18,13 +18,12 @@ pub mod status;
 pub mod update;
 
 pub use crate::convert::container::{limits, mounts};
-#[allow(deprecated)]
-pub use create::Begun;
-#[allow(deprecated)]
-pub use create::Unfinished;
 pub use create::{CreateContainer, CreateProgress, PendingContainer};
 pub use list::ListContainers;
 pub use prune::{PruneContainers, PrunedContainers};
 pub use remove::RemoveContainer;
 pub use run::NewContainer;
 pub use update::UpdateContainer;
+
+#[allow(deprecated)]
+pub use crate::compat::{Begun, Unfinished};

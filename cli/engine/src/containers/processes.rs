@@ -12,6 +12,9 @@ use crate::docker::container::Top;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
+#[allow(deprecated)]
+pub use crate::compat::in_full;
+
 /// `ps -ef`
 const PS_EF_COLUMNS: [&str; 8] = ["uid", "pid", "ppid", "c", "stime", "tname", "time", "cmd"];
 /// `ps aux`
@@ -66,12 +69,6 @@ impl Engine {
 /// Processes as `ps -ef` would show them.
 pub fn to_ps_ef_table(processes: Vec<TopRow>) -> Top {
     build_process_table(&columns_by_name(&PS_EF_COLUMNS), processes)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `to_ps_ef_table`")]
-pub fn in_full(processes: Vec<TopRow>) -> Top {
-    to_ps_ef_table(processes)
 }
 
 /// A column's header and cell formatter.

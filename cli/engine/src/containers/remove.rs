@@ -59,10 +59,4 @@ impl Engine {
         }
         Ok(lent)
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `begin_container_removal`")]
-    pub fn begin_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<leases::Lease>> {
-        self.begin_container_removal(name_or_id, how)
-    }
 }

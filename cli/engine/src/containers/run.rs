@@ -51,12 +51,6 @@ impl Engine {
     pub fn release_address_leases_blocking(&self, leases: &[Lease]) -> Result<()> {
         if leases.is_empty() { Ok(()) } else { block_on_new_runtime(self.release_address_leases(leases)) }
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `release_address_leases_blocking`")]
-    pub fn release_blocking(&self, leases: &[Lease]) -> Result<()> {
-        self.release_address_leases_blocking(leases)
-    }
 }
 
 impl NewContainer {
@@ -82,12 +76,6 @@ impl NewContainer {
     /// As [`Engine::release_address_leases_blocking`].
     pub fn release_leases_after_exit(&self) -> Result<()> {
         if self.auto_remove { self.engine.release_address_leases_blocking(&self.leases) } else { Ok(()) }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `release_leases_after_exit`")]
-    pub fn exited(&self) -> Result<()> {
-        self.release_leases_after_exit()
     }
 
     fn clean_up_failed_start(&self, error: skep_runtime::Error) -> Error {

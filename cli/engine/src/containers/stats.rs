@@ -5,6 +5,9 @@ use skep_runtime::{InterfaceTraffic, StatsSample};
 use crate::docker::stats::{BlockEntry, Blocks, CpuStats, CpuUsage, Interface, Memory, Pids, Stats, Throttling};
 use crate::time::rfc3339;
 
+#[allow(deprecated)]
+pub use crate::compat::shown;
+
 /// Converts a sample, with `before` as the previous one. A container that is not running has only its name and ID.
 pub fn to_docker_stats(sample: StatsSample, before: Option<&Stats>) -> Stats {
     let (name, id) = (format!("/{}", sample.name), sample.id);
@@ -58,12 +61,6 @@ pub fn to_docker_stats(sample: StatsSample, before: Option<&Stats>) -> Stats {
             .collect(),
         ..Stats::default()
     }
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `to_docker_stats`")]
-pub fn shown(sample: StatsSample, before: Option<&Stats>) -> Stats {
-    to_docker_stats(sample, before)
 }
 
 fn to_docker_interface_stats(traffic: &InterfaceTraffic) -> Interface {

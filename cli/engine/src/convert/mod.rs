@@ -11,10 +11,7 @@ pub(crate) mod request_form;
 pub(crate) mod routes;
 pub(crate) mod service_from_docker;
 pub(crate) mod service_to_docker;
-pub(crate) mod task_to_container;
-pub(crate) mod template;
 pub(crate) mod traefik;
-pub(crate) mod validate_task;
 
 /// Docker's runtime name for container tasks; Docker also has plugin tasks.
 pub(crate) const RUNTIME: &str = "container";

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use skep_cluster::api::{GetNetworkResponse, Network as SwarmNetwork};
+use skep_cluster::model::VXLAN_OPTION;
 use skep_net::{EndpointView, Ipv6Pool, NetworkDefinition, NetworkView};
 
 use crate::docker::Named;
@@ -12,9 +13,6 @@ use crate::time::{rfc3339, timestamp};
 
 /// The option under which Docker reports a bridge's name.
 pub(crate) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
-
-/// The option under which Docker reports an overlay's VXLAN ID.
-pub(crate) const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// The creation time of a local network.
 pub(crate) fn local_network_creation_time(definition: &NetworkDefinition) -> Option<Timestamp> {

@@ -22,6 +22,9 @@ use crate::filters::Filters;
 use crate::streams;
 use crate::time::rfc3339;
 
+#[allow(deprecated)]
+pub use crate::compat::News;
+
 /// How long to wait for the managers' past events before continuing without them.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,10 +70,6 @@ pub enum EventItem {
     /// Why events are missing from here on, for the user.
     Notice(String),
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `EventItem`")]
-pub type News = EventItem;
 
 /// The event stream, starting with past events in time order. Dropping it cancels the subscription.
 pub type Events = BoxStream<'static, Result<EventItem>>;

@@ -2,6 +2,9 @@
 
 use skep_image::{LayerEvent, Loaded, Pushed, Reference};
 
+#[allow(deprecated)]
+pub use crate::compat::{of_layer, pulled, pulling, pushed, pushing};
+
 /// The status of a tag that is skipped when all tags of a repository are pulled.
 pub const SKIPPED: &str = "Skipped: not an image";
 
@@ -26,12 +29,6 @@ pub fn layer_status(event: &LayerEvent) -> String {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `layer_status`")]
-pub fn of_layer(event: &LayerEvent) -> String {
-    layer_status(event)
-}
-
 /// The first message of a pull, in two parts: `latest` and `Pulling from library/nginx`.
 pub fn pull_started_message(reference: &Reference) -> (String, String) {
     let version = match (reference.digest(), reference.tag()) {
@@ -41,22 +38,10 @@ pub fn pull_started_message(reference: &Reference) -> (String, String) {
     (version, format!("Pulling from {}", reference.path()))
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `pull_started_message`")]
-pub fn pulling(reference: &Reference) -> (String, String) {
-    pull_started_message(reference)
-}
-
 /// The final message of a pull.
 pub fn pull_finished_message(name: &str, up_to_date: bool) -> String {
     let state = if up_to_date { "Image is up to date" } else { "Downloaded newer image" };
     format!("Status: {state} for {name}")
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `pull_finished_message`")]
-pub fn pulled(name: &str, up_to_date: bool) -> String {
-    pull_finished_message(name, up_to_date)
 }
 
 /// The first message of a push.
@@ -64,21 +49,9 @@ pub fn push_started_message(reference: &Reference) -> String {
     format!("The push refers to repository [{}]", reference.name())
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `push_started_message`")]
-pub fn pushing(reference: &Reference) -> String {
-    push_started_message(reference)
-}
-
 /// The final message of a tag's push.
 pub fn push_finished_message(tag: &str, pushed: &Pushed) -> String {
     format!("{tag}: digest: {} size: {}", pushed.digest, pushed.size)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `push_finished_message`")]
-pub fn pushed(tag: &str, pushed: &Pushed) -> String {
-    push_finished_message(tag, pushed)
 }
 
 /// The output for a loaded image.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use skep_cluster::api::ListReleaseImagesRequest;
+use skep_worker::ServiceImages;
 
-use super::ServiceImages;
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};

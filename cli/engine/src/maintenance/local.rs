@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_runtime::config::{MountType, TASK_LABEL};
+use skep_worker::ServiceImages;
 use tokio::time::{Instant, sleep};
 
-use super::ServiceImages;
 use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;

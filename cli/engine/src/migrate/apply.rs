@@ -39,12 +39,6 @@ impl Engine {
         brought.map_err(failed)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `apply_migration_step`")]
-    pub async fn bring(&self, docker: &Docker, step: &[&Item], progress: Arc<dyn Progress>) -> Result<Vec<String>> {
-        self.apply_migration_step(docker, step, progress).await
-    }
-
     async fn migrate_images(
         &self,
         docker: &Docker,

@@ -21,16 +21,13 @@ mod swarm;
 mod tests;
 
 pub use self::client::Docker;
-#[allow(deprecated)]
-pub use self::plan::Fate;
-#[allow(deprecated)]
-pub use self::plan::VolumeWay;
-#[allow(deprecated)]
-pub use self::plan::Wishes;
 pub use self::plan::{Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
 use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
+
+#[allow(deprecated)]
+pub use crate::compat::{Fate, VolumeWay, Wishes};
 
 impl Engine {
     /// Plans the migration of the objects in `docker` to this node. Changes nothing.

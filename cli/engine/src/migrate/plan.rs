@@ -72,10 +72,6 @@ pub enum VolumeMode {
     Reference,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `VolumeMode`")]
-pub type VolumeWay = VolumeMode;
-
 impl VolumeMode {
     /// Parses a mode name.
     ///
@@ -102,10 +98,6 @@ pub struct MigrationOptions {
     /// Start migrated workloads that Docker no longer runs.
     pub start: bool,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `MigrationOptions`")]
-pub type Wishes = MigrationOptions;
 
 /// The kind of a Docker object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,10 +146,6 @@ pub enum MigrationAction {
     /// The object cannot be migrated.
     Stays,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `MigrationAction`")]
-pub type Fate = MigrationAction;
 
 impl MigrationAction {
     /// The action's name.
@@ -266,12 +254,6 @@ impl Item {
     /// An item that is only reported and needs no work.
     pub fn without_work(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Self {
         Self { kind, name: name.to_owned(), fate, note: note.to_owned(), work: None }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `without_work`")]
-    pub fn told(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Self {
-        Self::without_work(kind, name, fate, note)
     }
 
     pub(super) fn already_present(kind: Kind, name: &str) -> Self {

@@ -53,12 +53,6 @@ impl Engine {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `ignore_findings_for_down_nodes`")]
-    pub async fn excuse_nodes_down(&self, examined: &mut Examined) {
-        self.ignore_findings_for_down_nodes(examined).await
-    }
-
     /// Diagnoses this host's firewall and limits, regardless of its workloads. Blocks.
     ///
     /// # Errors

@@ -82,12 +82,6 @@ impl Engine {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `list_networks_blocking`")]
-    pub fn begin_network_list(&self, request: &ListNetworks) -> Result<Option<ListedNetworks>> {
-        self.list_networks_blocking(request)
-    }
-
     /// Applies the `dangling` filter. Whether swarm networks are in use is unknown here.
     fn apply_dangling_filter(&self, request: &ListNetworks, mut listed: ListedNetworks) -> Result<ListedNetworks> {
         if let Some(unused) = request.filters.flag("dangling")? {

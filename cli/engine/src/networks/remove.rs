@@ -97,12 +97,6 @@ impl Engine {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `remove_network_blocking`")]
-    pub fn begin_network_removal(&self, name: &str) -> Result<bool> {
-        self.remove_network_blocking(name)
-    }
-
     /// Removes a network of the swarm, or else the one of this machine whose id begins with `name`.
     ///
     /// # Errors
@@ -157,12 +151,6 @@ impl Engine {
         }
         self.log_network_prune_event()?;
         Ok(Some(pruned))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `prune_networks_blocking`")]
-    pub fn begin_network_prune(&self, request: &PruneNetworks) -> Result<Option<PrunedNetworks>> {
-        self.prune_networks_blocking(request)
     }
 
     fn log_network_prune_event(&self) -> Result<()> {

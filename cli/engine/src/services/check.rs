@@ -40,7 +40,7 @@ pub(super) fn validate_service_spec(spec: &ServiceSpec) -> Result<()> {
     if is_job && (spec.update.is_some() || spec.rollback.is_some()) {
         return Err(Error::bad_argument("update and rollback configuration is not supported for jobs"));
     }
-    crate::convert::validate_task::validate_container_spec(spec)?;
+    skep_worker::validate_container_spec(spec)?;
     let endpoint = spec.endpoint.clone().unwrap_or_default();
     let is_ingress = |mode| mode == PublishMode::Ingress;
     if endpoint.mode() == EndpointMode::Dnsrr && endpoint.ports.iter().any(|port| is_ingress(port.publish_mode())) {

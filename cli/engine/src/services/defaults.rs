@@ -60,12 +60,6 @@ pub fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
     warnings
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `drop_ignored_settings`")]
-pub fn drop_unheeded(spec: &mut ServiceSpec) -> Vec<String> {
-    drop_ignored_settings(spec)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

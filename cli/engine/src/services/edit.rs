@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use serde::{Deserialize, Serialize};
+use skep_base::mount::relabel;
 use skep_cluster::api::{
     BlobReference, ContainerSpec, GetNetworkRequest, PortConfig, Service, ServiceSpec, TaskSpec, service_spec,
 };
@@ -22,7 +23,9 @@ use crate::docker::create::DeviceMapping;
 use crate::docker::mount::Mount;
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
-use crate::mount::relabel;
+
+#[allow(deprecated)]
+pub use crate::compat::overridden;
 
 /// A pseudo-capability that clears the capabilities specified so far.
 const RESET: &str = "CAP_RESET";
@@ -501,12 +504,6 @@ pub fn dedup_env(variables: impl IntoIterator<Item = String>) -> Vec<String> {
         }
     }
     kept
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `dedup_env`")]
-pub fn overridden(variables: impl IntoIterator<Item = String>) -> Vec<String> {
-    dedup_env(variables)
 }
 
 fn describe_port(port: &PortConfig) -> String {

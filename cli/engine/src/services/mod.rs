@@ -43,12 +43,13 @@ pub(crate) use crate::convert::service_from_docker::{merge_log_driver, to_proto_
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-#[allow(deprecated)]
-pub use defaults::drop_unheeded;
 pub use defaults::{drop_ignored_settings, insert_defaults};
 use edit::Edit;
 use image::Pinning;
 pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
+
+#[allow(deprecated)]
+pub use crate::compat::drop_unheeded;
 
 /// How many generated names are tried if they are taken.
 const NAME_ATTEMPTS_MAX: usize = 10;
@@ -479,12 +480,6 @@ impl Swarm {
             ErrorKind::Unavailable,
             "the manager ended the connection; the tasks are moved in the background",
         ))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `wait_for_rebalance`")]
-    pub async fn rebalanced(&self, service: &str) -> Result<u64> {
-        self.wait_for_rebalance(service).await
     }
 
     /// Returns an error if the rebalance requested at that time was abandoned.

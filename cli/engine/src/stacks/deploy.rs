@@ -34,10 +34,6 @@ pub struct StepNotice {
     name: String,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `StepNotice`")]
-pub type Told = StepNotice;
-
 impl fmt::Display for StepNotice {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} {} {}", self.verb, self.kind.word(), self.name)

@@ -91,12 +91,6 @@ impl Prepared {
         text.map_err(|error| Error::bad_argument(format!("the plan cannot be written: {error}")))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `to_plan_file`")]
-    pub fn written(&self, plan: &Plan) -> Result<String> {
-        self.to_plan_file(plan)
-    }
-
     /// Parses a plan file; also returns the index of the plan that was shown.
     ///
     /// # Errors

@@ -65,8 +65,6 @@ use crate::images::{PlatformChoice, PullPolicy};
 use crate::services::ListServices;
 use crate::services::compare::PinnedImage;
 
-#[allow(deprecated)]
-pub use self::deploy::Told;
 pub use self::deploy::{Deployed, StartedRelease, StepNotice};
 pub use self::history::{describe_release_failures, release_state_name};
 pub use self::plan::{Action, Change, Kind, Plan, Step};
@@ -75,6 +73,9 @@ pub use self::rollback::RollBackStack;
 pub use self::route_check::services_to_check;
 pub use self::routes::validate_routes;
 pub use self::volumes::{StackVolume, StackVolumes};
+
+#[allow(deprecated)]
+pub use crate::compat::{Told, of_stack};
 
 /// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -175,12 +176,6 @@ pub fn stack_filters(name: &str) -> Filters {
     let mut filters = Filters::default();
     filters.add("label", format!("{NAMESPACE}={name}"));
     filters
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `stack_filters`")]
-pub fn of_stack(name: &str) -> Filters {
-    stack_filters(name)
 }
 
 impl Swarm {

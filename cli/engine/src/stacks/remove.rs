@@ -96,12 +96,6 @@ impl Swarm {
         }
         Ok(())
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `wait_for_tasks_to_stop`")]
-    pub async fn services_ended(&self, services: &[String]) -> Result<()> {
-        self.wait_for_tasks_to_stop(services).await
-    }
 }
 
 impl RemovedStack {

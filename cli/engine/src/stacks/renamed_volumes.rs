@@ -6,13 +6,13 @@
 use skep_cluster::api::{ListVolumesRequest, VolumeCopy};
 use skep_cluster::model::{Annotations, Task};
 use skep_compose::Project;
+use skep_worker::TemplateContext;
 
 use super::desired::DesiredStack;
 use super::state::State;
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::compose::shared::invalid_project_error;
-use crate::convert::template::TemplateContext;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
 

@@ -294,7 +294,7 @@ fn to_container_spec(
 
 fn to_relabel_label(mount: &model::Mount) -> Option<(String, String)> {
     let option = mount.bind.as_ref().filter(|_| mount.r#type == "bind")?.selinux.clone()?;
-    Some((crate::mount::relabel::label_key(mount.source.as_ref()?), option))
+    Some((skep_base::mount::relabel::label_key(mount.source.as_ref()?), option))
 }
 
 fn to_docker_hook(hook: &model::Hook) -> Hook {

@@ -1,11 +1,11 @@
 //! Early attach: connects to a container's streams before it has started.
 
+use skep_base::streams::await_session;
 use skep_runtime::{Ahead, Attach};
-use tokio::net::UnixListener;
 
 use super::AsyncSession;
 use crate::engine::Engine;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// Streams of a container's program, from now on or from its start.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is paused or about to be restarted.
     pub async fn attach_ahead(&self, container: &str, attach: Attach) -> Result<Attachment> {
         let container = container.to_owned();
-        self.run_blocking(move |runtime| {
+        self.run_with_runtime(move |runtime| {
             let (record, _) = runtime.record(&container)?;
             Ok(Attachment {
                 has_terminal: record.config.tty,
@@ -47,21 +47,4 @@ impl Attachment {
     pub async fn await_session(self) -> Result<AsyncSession> {
         await_session(self.ahead).await
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `await_session`")]
-    pub async fn session(self) -> Result<AsyncSession> {
-        self.await_session().await
-    }
-}
-
-pub(super) async fn await_session(ahead: Ahead) -> Result<AsyncSession> {
-    let awaited = match ahead {
-        Ahead::Running(session) => return AsyncSession::new(session),
-        Ahead::Awaited(awaited) => awaited,
-    };
-    let failed = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
-    let listener = UnixListener::from_std(awaited.listener()?).map_err(failed)?;
-    let (socket, _) = listener.accept().await.map_err(failed)?;
-    AsyncSession::new(awaited.session(socket.into_std().map_err(failed)?)?)
 }

@@ -38,12 +38,6 @@ impl DetachKeys {
         }
         (passed, false)
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `scan_input`")]
-    pub fn take(&mut self, bytes: &[u8]) -> (Vec<u8>, bool) {
-        self.scan_input(bytes)
-    }
 }
 
 /// Converts key names such as `ctrl-p,ctrl-q` to the bytes that terminals send.
@@ -59,12 +53,6 @@ pub fn parse_detach_keys(names: &str) -> Result<Vec<u8>> {
         _ => Err(Error::bad_argument(format!("Unknown character: '{name}'"))),
     };
     names.split(',').map(key).collect()
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `parse_detach_keys`")]
-pub fn detach_keys(names: &str) -> Result<Vec<u8>> {
-    parse_detach_keys(names)
 }
 
 #[cfg(test)]

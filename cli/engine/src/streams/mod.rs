@@ -1,32 +1,16 @@
 //! Async streams for long-running operations: exec and attach sessions, logs, events, statistics and progress.
 //!
-//! Used by the front ends and the executor. Each stream may be dropped at any time and leaves no thread or descriptor
+//! Used by the front ends. Each stream may be dropped at any time and leaves no thread or descriptor
 //! behind. Short blocking calls run on the runtime's blocking threads.
 
 mod early_attach;
-mod events;
-#[cfg(test)]
-mod fixture;
-mod follow;
 mod keys;
-mod logs;
 mod progress;
-mod session;
-mod stats;
-mod wait;
 
 pub use self::early_attach::Attachment;
-pub use events::events;
-#[allow(deprecated)]
-pub use keys::detach_keys;
 pub use keys::{DetachKeys, parse_detach_keys};
-pub use logs::logs;
-#[allow(deprecated)]
-pub use progress::Teller;
 pub use progress::{ProgressReporter, progress};
-pub use session::{AsyncSession, SessionInput};
-pub use stats::stats;
-pub use wait::{WaitCondition, wait};
+pub use skep_base::streams::{AsyncSession, SessionInput, WaitCondition, events, logs, stats, wait};
 
 use std::time::Duration;
 
@@ -37,6 +21,9 @@ use crate::blocking::{blocking_read, run_blocking};
 use crate::engine::Engine;
 use crate::error::Result;
 
+#[allow(deprecated)]
+pub use crate::compat::{Teller, detach_keys};
+
 impl Engine {
     /// Runs a process in a container; returns once it has started.
     ///
@@ -44,7 +31,7 @@ impl Engine {
     /// As [`Runtime::exec`].
     pub async fn exec(&self, container: &str, options: ExecOptions) -> Result<AsyncSession> {
         let container = container.to_owned();
-        AsyncSession::new(self.run_blocking(move |runtime| runtime.exec(&container, &options)).await?)
+        AsyncSession::new(self.run_with_runtime(move |runtime| runtime.exec(&container, &options)).await?)
     }
 
     /// Runs a detached process in a container.
@@ -53,7 +40,7 @@ impl Engine {
     /// As [`Runtime::exec_detached`].
     pub async fn exec_detached(&self, container: &str, options: ExecOptions) -> Result<()> {
         let container = container.to_owned();
-        self.run_blocking(move |runtime| runtime.exec_detached(&container, &options)).await
+        self.run_with_runtime(move |runtime| runtime.exec_detached(&container, &options)).await
     }
 
     /// Connects to the streams of a container that runs.
@@ -62,7 +49,7 @@ impl Engine {
     /// As [`Runtime::attach`].
     pub async fn attach(&self, container: &str, attach: Attach) -> Result<AsyncSession> {
         let container = container.to_owned();
-        AsyncSession::new(self.run_blocking(move |runtime| runtime.attach(&container, attach)).await?)
+        AsyncSession::new(self.run_with_runtime(move |runtime| runtime.attach(&container, attach)).await?)
     }
 
     /// Starts a container, connected to its streams before its program runs.
@@ -71,7 +58,7 @@ impl Engine {
     /// As [`Runtime::start_attached`].
     pub async fn start_attached(&self, container: &str, attach: Attach) -> Result<AsyncSession> {
         let container = container.to_owned();
-        AsyncSession::new(self.run_blocking(move |runtime| runtime.start_attached(&container, attach)).await?)
+        AsyncSession::new(self.run_with_runtime(move |runtime| runtime.start_attached(&container, attach)).await?)
     }
 
     /// A container's output, oldest first.
@@ -111,8 +98,20 @@ impl Engine {
         Ok(stats(runtime, id, interval))
     }
 
+    /// Waits for a container, as [`wait`].
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`].
+    pub async fn wait(
+        &self,
+        container: &str,
+        until: WaitCondition,
+    ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
+        wait(self.runtime()?, container.to_owned(), until).await
+    }
+
     /// Runs short blocking work on another thread.
-    async fn run_blocking<T: Send + 'static>(
+    async fn run_with_runtime<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,
     ) -> Result<T> {

@@ -67,10 +67,6 @@ pub struct ProgressReporter {
     filled: Notify,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ProgressReporter`")]
-pub type Teller = ProgressReporter;
-
 #[derive(Debug, Default)]
 struct LineQueue {
     heading: Option<Line>,
@@ -92,12 +88,6 @@ impl ProgressReporter {
         waiting.lines.extend(heading);
         waiting.lines.push_back(line);
         self.filled.notify_one();
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `report`")]
-    pub fn tell(&self, line: Line) {
-        self.report(line)
     }
 
     fn pop_line(&self) -> Option<Line> {

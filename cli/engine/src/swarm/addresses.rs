@@ -5,6 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
 
+#[allow(deprecated)]
+pub use crate::compat::{advertise, with_port};
+
 /// The managers' port.
 pub const PORT: u16 = 2377;
 
@@ -41,12 +44,6 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
 pub fn resolve_socket_address(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
     let (host, port) = split_host_port(text, port)?;
     Ok(SocketAddr::new(resolve_ip_or_interface(&host, known)?, port))
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `resolve_socket_address`")]
-pub fn with_port(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
-    resolve_socket_address(text, port, known)
 }
 
 /// Like `resolve_socket_address`, but returns a string, with a port only if `text` has one.
@@ -126,12 +123,6 @@ pub fn choose_advertise_address(
             first.address, first.interface, second.address, second.interface
         ))),
     }
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `choose_advertise_address`")]
-pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddress]) -> Result<SocketAddr> {
-    choose_advertise_address(asked, listen, known)
 }
 
 /// Bridges and veths that container engines create are never the route to other hosts.

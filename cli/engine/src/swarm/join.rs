@@ -1,6 +1,5 @@
 //! `swarm init`, `join` and `leave`. Starts an agent if none is running.
 
-use crate::convert::enum_names::parse_availability;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
 use crate::client::Role;
+use crate::convert::enum_names::parse_availability;
 use crate::convert::routes::merge_proxy_spec;
 use crate::docker::{reject_unknown_fields, swarm as docker};
 use crate::engine::Engine;
@@ -361,7 +361,7 @@ async fn resolve_manager_addresses(named: &[String]) -> Result<Vec<SocketAddr>> 
     for text in named {
         let (host, port) = addresses::split_host_port(text, addresses::PORT)?;
         let host = host.trim_matches(['[', ']']);
-        match skep_image::resolve_host_name(host).await {
+        match skep_http::resolve_host_name(host).await {
             Ok(all) => found.extend(all.into_iter().map(|address| SocketAddr::new(address, port))),
             Err(reason) => failure = Some(reason),
         }

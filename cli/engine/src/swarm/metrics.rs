@@ -27,15 +27,15 @@ use prometheus_client::registry::Registry;
 use skep_cluster::executor::Duplex;
 use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::Vitals;
+use skep_worker::PullMetrics;
+use skep_worker::proxy::{ProxyMetrics, Supervisor};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::liveness;
 use crate::error::{Error, Result};
-use crate::executor::PullMetrics;
 use crate::host::hostname;
-use crate::proxy::{ProxyMetrics, Supervisor};
 use crate::{ErrorKind, VERSION};
 
 /// Concurrent connections; further ones wait.

@@ -6,6 +6,7 @@
 pub mod addresses;
 pub mod alerts;
 pub mod connectivity;
+mod engine_hooks;
 mod join;
 mod lock;
 mod log;
@@ -24,23 +25,24 @@ pub mod tokens;
 pub mod upgrade;
 pub mod usage;
 
-pub use crate::client::Role;
-pub use crate::client::Swarm;
-
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
     self, Cluster, ClusterSpec, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
 };
 
+pub use crate::client::Role;
+pub use crate::client::Swarm;
 use crate::convert::routes::merge_proxy_spec;
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
 use crate::docker::network::Network;
 use crate::docker::swarm::{ExternalCa, ProxyConfig};
 use crate::error::{Error, Result};
-
 pub use join::Founded;
 pub use start::AgentProgram;
+
+#[allow(deprecated)]
+pub use crate::compat::HowToJoin;
 
 /// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
@@ -125,10 +127,6 @@ pub struct JoinInfo {
     /// `HOST:PORT` of a manager.
     pub address: String,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `JoinInfo`")]
-pub type HowToJoin = JoinInfo;
 
 impl Swarm {
     /// This node's swarm membership.
@@ -217,12 +215,6 @@ impl Swarm {
         let tokens = cluster.root_ca.unwrap_or_default().join_tokens.unwrap_or_default();
         let token = if for_managers { tokens.manager } else { tokens.worker };
         Ok(JoinInfo { token, address: self.own_manager_address().await? })
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `join_info`")]
-    pub async fn how_to_join(&self, role: Role, rotate: bool) -> Result<JoinInfo> {
-        self.join_info(role, rotate).await
     }
 
     /// `HOST:PORT` of this manager.

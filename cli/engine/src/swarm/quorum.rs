@@ -88,33 +88,15 @@ impl Quorum {
         self.managers().filter(|manager| manager.silence.is_none()).count()
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `responding_count`")]
-    pub fn answering(&self) -> usize {
-        self.responding_count()
-    }
-
     /// The number of managers needed for a quorum.
     pub fn majority_size(&self) -> usize {
         self.count() / 2 + 1
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `majority_size`")]
-    pub fn needed(&self) -> usize {
-        self.majority_size()
     }
 
     /// The most up-to-date manager, if it is not this node.
     pub fn more_up_to_date_manager(&self) -> Option<&Manager> {
         let newest = self.others.iter().filter(|manager| manager.newest > self.own.newest);
         newest.max_by(|a, b| a.newest.cmp(&b.newest))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `more_up_to_date_manager`")]
-    pub fn newer(&self) -> Option<&Manager> {
-        self.more_up_to_date_manager()
     }
 
     /// Fails unless the quorum is lost, so that working managers are not abandoned.
@@ -145,12 +127,6 @@ impl Quorum {
             "{name} is not lost, but the connection is not accepted: {reason}. A recovery could split the swarm in two. \
              Run \"skep node ls\" on {name}, and use --force here only if that shows that the swarm does not work there."
         )))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `require_quorum_lost`")]
-    pub fn require_lost(&self) -> Result<()> {
-        self.require_quorum_lost()
     }
 }
 

@@ -14,6 +14,8 @@ use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::{self, NodeConfig, Vitals};
 use skep_cluster::timing::Timing;
 use skep_runtime::Runtime;
+pub use skep_worker::Registries;
+use skep_worker::{AgentBinary, NodeExecutor};
 
 use crate::advertised::AdvertisedState;
 use crate::agent::liveness;
@@ -22,12 +24,14 @@ use crate::containers::leases::run_lease_reconciler;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::executor::NodeExecutor;
-pub use crate::executor::Registries;
-use crate::executor::upgrade::AgentBinary;
+use crate::firewall::monitor::FirewallMonitor;
 use crate::maintenance::ImageGcPolicy;
+use crate::swarm::engine_hooks::AgentEngine;
 use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
+
+#[allow(deprecated)]
+pub use crate::compat::Serving;
 
 /// How often to check whether a swarm network has arrived.
 const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,10 +63,6 @@ pub struct AgentOptions {
     /// Called once the agent accepts commands.
     pub started: Box<dyn FnOnce() + Send>,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `AgentOptions`")]
-pub type Serving = AgentOptions;
 
 /// Why the agent has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,16 +123,17 @@ impl Engine {
         let (runtime, executor) = run_blocking(move || {
             let runtime = engine.runtime()?;
             restart_containers_after_reboot(&runtime);
-            let executor =
-                NodeExecutor::new(runtime.clone(), serving.registries, serving.advertised).map_err(Error::Watch)?;
+            let executor = NodeExecutor::new(runtime.clone(), serving.registries).map_err(Error::Watch)?;
             Ok((runtime, executor))
         })
         .await?;
         let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notifier());
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
-        let executor = executor.with_upgrader(binary.clone().map(|binary| binary as _)).with_maintenance(self.clone());
-        let collector = executor.image_collector();
-        let (proxy, firewall) = (executor.proxy(), executor.firewall_monitor());
+        let firewall = FirewallMonitor::default();
+        let engine = AgentEngine { engine: self.clone(), advertised: serving.advertised, firewall: firewall.clone() };
+        let executor = executor.with_upgrader(binary.clone().map(|binary| binary as _)).with_engine(Arc::new(engine));
+        let collector = image_gc.map(|policy| executor.collect_images(policy));
+        let proxy = executor.proxy();
         proxy.scale_timeout(serving.time_scale.unwrap_or(1.0));
         let config = NodeConfig {
             root: self.roots().root.clone(),
@@ -163,8 +164,8 @@ impl Engine {
         beside.spawn(repair_networks_periodically(self.clone()));
         beside
             .spawn(liveness().watch("address lease reconciler", run_lease_reconciler(self.clone(), runtime, stirred)));
-        if let Some(policy) = image_gc {
-            beside.spawn(liveness().watch("image collector", collector.run(policy)));
+        if let Some(collector) = collector {
+            beside.spawn(liveness().watch("image collector", collector));
         }
         if let Some(address) = serving.metrics {
             beside.spawn(metrics::serve_metrics(

@@ -76,12 +76,6 @@ impl Swarm {
         let changed = self.client().update_cluster(request).await?.cluster.unwrap_or_default();
         self.wait_for_key_reencryption(&changed).await
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `replace_spec`")]
-    pub async fn respecify(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
-        self.replace_spec(version, asked, rotations).await
-    }
 }
 
 impl Engine {
@@ -142,10 +136,7 @@ pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<
     };
     let Some(driver) = asked.filter(is_said).map(services::to_proto_log_driver) else { return Ok(None) };
     let task = TaskSpec { log_driver: Some(driver.clone()), ..TaskSpec::default() };
-    crate::convert::validate_task::validate_container_spec(&ServiceSpec {
-        task: Some(task),
-        ..ServiceSpec::default()
-    })?;
+    skep_worker::validate_container_spec(&ServiceSpec { task: Some(task), ..ServiceSpec::default() })?;
     Ok(Some(driver))
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
 use skep_cluster::api::{InitRequest, LeaveRequest, NodeAvailability, RestoreFrom, SaveSnapshotRequest, UnlockRequest};
+pub use skep_cluster::backup::Description;
 use skep_cluster::client::Client;
 use skep_cluster::{backup, node};
 use skep_common::files::{self, Durability, FileLock};
@@ -17,8 +18,6 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-
-pub use skep_cluster::backup::Description;
 
 /// How long an agent may take to end.
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -238,7 +237,7 @@ impl Engine {
     /// Waits for an agent that has left its swarm to exit or become idle. Until it exits, it responds that it is
     /// stopping.
     async fn wait_for_agent_exit(&self) {
-        let lock = self.roots().root.join("swarm.lock");
+        let lock = skep_worker::agent_lock_path(&self.roots().root);
         let deadline = Instant::now() + AGENT_EXIT_TIMEOUT;
         let is_there = || matches!(FileLock::try_exclusive(&lock), Ok(None));
         while Instant::now() < deadline && is_there() && !self.has_idle_agent().await {

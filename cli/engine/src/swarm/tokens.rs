@@ -55,12 +55,6 @@ impl Swarm {
         Ok(JoinInfo { token: made.token, address: self.own_manager_address().await? })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `create_limited_token`")]
-    pub async fn how_to_join_once(&self, role: Role, limits: TokenLimits) -> Result<JoinInfo> {
-        self.create_limited_token(role, limits).await
-    }
-
     /// The tokens with limits, the oldest first.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use skep_base::mount::validate_volume_driver;
 use skep_common::mount_point;
 use skep_net::Net;
 use skep_runtime::config::{
@@ -14,7 +15,6 @@ use crate::ErrorKind;
 use crate::docker::create::{self as docker, CreateRequest, HealthConfig, HostConfig};
 use crate::docker::{Maybe, reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
-use crate::mount::validate_volume_driver;
 
 /// The runtime configuration, and warnings for the client.
 pub(crate) struct ParsedConfig {

@@ -2,6 +2,7 @@
 //! are read in this order. `Volumes` only requires that something be mounted there: Compose lists all its mount targets
 //! in it.
 
+use skep_base::mount::{self, Kind, MountSpec, PROPAGATIONS};
 use skep_common::mount_point;
 use skep_common::names::check_volume_name;
 use skep_runtime::config::{MountPoint, MountSpec as RuntimeMount};
@@ -11,7 +12,9 @@ use crate::docker::create::{CreateRequest, HostConfig};
 use crate::docker::mount::Mount;
 use crate::docker::{Named, reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
-use crate::mount::{self, Kind, MountSpec, PROPAGATIONS};
+
+#[allow(deprecated)]
+pub use crate::compat::{as_bind, bind, bind_from};
 
 /// All mounts of a request. Duplicate targets are rejected, except for entries of `Volumes`.
 ///
@@ -100,12 +103,6 @@ pub fn format_as_bind_string(spec: &MountSpec) -> Option<String> {
     let parts = [spec.source.as_str(), &spec.target, &options].into_iter().filter(|part| !part.is_empty());
     let text = parts.collect::<Vec<_>>().join(":");
     (parse_bind(&text).as_ref() == Ok(spec)).then_some(text)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `format_as_bind_string`")]
-pub fn as_bind(spec: &MountSpec) -> Option<String> {
-    format_as_bind_string(spec)
 }
 
 /// Converts a mount to Docker's request format.
@@ -230,12 +227,6 @@ pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, str::to_owned)
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `parse_bind`")]
-pub fn bind(text: &str) -> Result<MountSpec, String> {
-    parse_bind(text)
-}
-
 /// As [`parse_bind`], with `host_path` making a client's relative host path absolute.
 ///
 /// # Errors
@@ -292,12 +283,6 @@ pub fn parse_bind_with(text: &str, host_path: impl Fn(&str) -> String) -> Result
         }
     }
     Ok(spec)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `parse_bind_with`")]
-pub fn bind_from(text: &str, host_path: impl Fn(&str) -> String) -> Result<MountSpec, String> {
-    parse_bind_with(text, host_path)
 }
 
 fn is_bind_option(text: &str) -> bool {

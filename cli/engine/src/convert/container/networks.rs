@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use skep_base::interface_options::{INTERFACE_OPTION, SYSCTLS_OPTION, parse_interface_options};
 use skep_runtime::config::{EndpointConfig, Link, NetworkMode};
 
 use crate::docker::create::{CreateRequest, EndpointSettings};
@@ -11,10 +12,6 @@ use crate::error::{Error, Result};
 
 /// The network that is docker's default.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// The driver option that names the container's interface on a network.
-pub(crate) const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
-/// The driver option that holds the interface's comma-separated sysctls.
-const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
 /// Parses the network mode and endpoints. `leases` determines later which are on swarm networks.
 ///
@@ -164,18 +161,6 @@ fn is_generated_mac(settings: &EndpointSettings) -> bool {
     })
 }
 
-/// Parses the name and sysctls of a container's network interface.
-///
-/// # Errors
-/// [`crate::ErrorKind::BadArgument`]. Other options are ignored, as Docker's drivers do.
-pub(crate) fn parse_interface_options(
-    mut options: BTreeMap<String, String>,
-) -> Result<(Option<String>, BTreeMap<String, String>)> {
-    let interface = options.remove(INTERFACE_OPTION).filter(|name| !name.is_empty());
-    let sysctls = options.remove(SYSCTLS_OPTION).filter(|text| !text.is_empty());
-    Ok((interface, sysctls.as_deref().map_or_else(|| Ok(BTreeMap::new()), parse_interface_sysctls)?))
-}
-
 /// Accepts only link-local addresses: any other could be another container's.
 fn parse_link_local_address(text: &str) -> Result<IpAddr> {
     match text.parse() {
@@ -183,21 +168,6 @@ fn parse_link_local_address(text: &str) -> Result<IpAddr> {
         Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Ok(address.into()),
         _ => Err(Error::bad_argument(format!("invalid link-local IP address: {text}"))),
     }
-}
-
-fn parse_interface_sysctls(text: &str) -> Result<BTreeMap<String, String>> {
-    let read = |setting: &str| {
-        let (name, value) = setting.split_once('=')?;
-        let parts: Vec<&str> = name.split('.').collect();
-        let is_known = matches!(parts[..], ["net", "ipv4" | "ipv6" | "mpls", _, "IFNAME" | "ifname", _]);
-        is_known.then(|| (name.replace(".ifname.", ".IFNAME."), value.to_owned()))
-    };
-    let refused = |setting: &str| {
-        Error::bad_argument(format!(
-            "unrecognised network interface sysctl '{setting}'; represent 'net.X.Y.ethN.Z=V' as 'net.X.Y.IFNAME.Z=V'"
-        ))
-    };
-    text.split(',').map(|setting| read(setting.trim()).ok_or_else(|| refused(setting))).collect()
 }
 
 /// The driver options requested for an endpoint, as `inspect` shows them.

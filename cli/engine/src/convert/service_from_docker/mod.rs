@@ -5,6 +5,7 @@
 //! every caller; nothing is silently ignored.
 
 use serde::Serialize;
+use skep_base::mount;
 use skep_cluster::api::{
     Affinity, Autoscale, BackupPolicy, BackupRetention, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec,
     GlobalJob, GlobalService, HealthCheck, Hook, LogDriver, Mount, NetworkAttachmentSpec, Placement, Platform,
@@ -25,7 +26,6 @@ use crate::docker::create::{DeviceMapping, HealthConfig};
 use crate::docker::mount::{self as docker_mount, Driver};
 use crate::docker::{reject_if_set, reject_unknown_fields, service as docker};
 use crate::error::{Error, Result};
-use crate::mount;
 
 /// The log driver of a service that has log options but names no driver.
 const LOG_DRIVER_DEFAULT: &str = "json-file";

@@ -2,11 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
+use skep_base::mount::{Kind, MountSpec, from_proto_mount};
 
 use super::*;
 use crate::convert::container::mounts::to_docker;
 use crate::convert::service_to_docker;
-use crate::mount::{Kind, MountSpec, from_proto_mount};
 
 fn read(body: Value) -> Result<ServiceSpec> {
     to_proto_spec(&serde_json::from_value(body).unwrap())

@@ -7,9 +7,9 @@ use skep_cluster::model::{
 };
 use skep_cluster::one_off::LABEL;
 use skep_common::names::random_id;
+use skep_worker::TemplateContext;
 
 use super::{OneOffOptions, VolumeAccess, require_support};
-use crate::convert::template::TemplateContext;
 use crate::error::{Error, Result};
 
 /// A service, and the state of the swarm around it.

@@ -1,0 +1,21 @@
+//! The properties of this host that both `info` and the worker report. They are read on each call.
+
+use skep_net::{Backend, Net};
+
+/// Bytes of memory that this machine has; 0 where that cannot be read.
+pub fn memory_bytes() -> u64 {
+    skep_common::procfs::memory_total_bytes()
+}
+
+/// This node's name: that of its UTS namespace.
+pub fn hostname() -> String {
+    nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
+/// The load balancer's name, for `info` and for the managers.
+pub fn load_balancer(net: &Net) -> &'static str {
+    match net.load_balancer() {
+        Backend::Ipvs => "ipvs",
+        Backend::Nftables => "nftables",
+    }
+}

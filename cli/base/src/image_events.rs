@@ -1,0 +1,60 @@
+//! Records pulls and removals of images in the event journal.
+
+use futures::future::BoxFuture;
+use jiff::Timestamp;
+use skep_image::{Image, Progress, PullError, PullOptions, Pulled, Reference, Removed};
+use skep_runtime::Runtime;
+
+use crate::blocking::run_blocking;
+
+/// Pulls an image and logs a `pull` event. The future is boxed so that it is compiled only in this crate.
+///
+/// # Errors
+/// As [`skep_image::pull`].
+pub fn pull_and_log_event<'a>(
+    runtime: &'a Runtime,
+    reference: &'a Reference,
+    options: &'a PullOptions,
+    progress: &'a dyn Progress,
+) -> BoxFuture<'a, Result<Pulled, PullError>> {
+    Box::pin(async move {
+        let pulled = skep_image::pull(runtime.images(), reference, options, progress).await?;
+        let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled.id);
+        let told = run_blocking(move || {
+            let labels = runtime.images().image(&id)?.config.labels;
+            runtime.journal().record_image_event(
+                "pull",
+                &reference.familiar_reference(),
+                &reference.familiar_name(),
+                &labels,
+            );
+            // A reference by digest never becomes stale.
+            if reference.digest().is_none() {
+                runtime.images().set_last_checked_at(&id, Timestamp::now())?;
+            }
+            Ok(())
+        });
+        // It may be removed again by now.
+        told.await.ok();
+        Ok(pulled)
+    })
+}
+
+/// Writes `untag` and `delete` events for the `known` images to the journal.
+pub fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed]) {
+    for removed in removed {
+        let (action, image) = match removed {
+            Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),
+            // Layers go, too, of which there are no events.
+            Removed::Deleted(id) => ("delete", known.iter().find(|image| image.id.to_string() == *id)),
+        };
+        if let Some(image) = image {
+            let id = image.id.to_string();
+            runtime.journal().record_image_event(action, &id, &id, &image.config.labels);
+        }
+    }
+}
+
+fn has_reference(image: &Image, name: &str) -> bool {
+    image.references.iter().chain(&image.repo_digests).any(|reference| reference.familiar_reference() == name)
+}

@@ -1,0 +1,18 @@
+//! Async forms of the runtime's sessions, logs, events, statistics and waits.
+//!
+//! Each may be dropped at any time and leaves no thread or descriptor behind.
+
+mod events;
+#[cfg(test)]
+mod fixture;
+mod follow;
+mod logs;
+mod session;
+mod stats;
+mod wait;
+
+pub use events::events;
+pub use logs::logs;
+pub use session::{AsyncSession, SessionInput, await_session};
+pub use stats::stats;
+pub use wait::{WaitCondition, wait};

@@ -1,0 +1,177 @@
+//! An async exec or attach session with a process in a container.
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures::{Stream, stream};
+use skep_runtime::{Ahead, Input, Output, OutputDecoder, Peer, Session};
+use tokio::net::{UnixListener, UnixStream};
+
+use crate::blocking::run_blocking;
+use crate::error::{Error, Result};
+
+/// Bytes of one read.
+const READ_SIZE: usize = 16 << 10;
+/// Bytes of queued input above which senders wait.
+const PENDING_INPUT_MAX: usize = 64 << 10;
+
+/// The program's output, and its input. Dropping it leaves the program running; its input ends with the last
+/// [`SessionInput`], unless it is a terminal.
+#[derive(Debug)]
+pub struct AsyncSession {
+    input: SessionInput,
+    decoder: OutputDecoder,
+    ended: bool,
+}
+
+/// The input side of a session. Clones share it.
+#[derive(Debug, Clone)]
+pub struct SessionInput {
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    socket: UnixStream,
+    peer: Peer,
+    /// Queued messages; the first may be partly sent.
+    waiting: Mutex<Vec<u8>>,
+}
+
+impl AsyncSession {
+    /// Registers a session with the current async runtime.
+    ///
+    /// # Errors
+    /// The socket cannot be registered with the async runtime.
+    pub fn new(session: Session) -> Result<Self> {
+        let (socket, peer) = session.into_parts();
+        let socket = UnixStream::from_std(socket).map_err(|error| system_error("watch a session", error))?;
+        let input = SessionInput { shared: Arc::new(Shared { socket, peer, waiting: Mutex::default() }) };
+        Ok(Self { input, decoder: OutputDecoder::default(), ended: false })
+    }
+
+    /// A shareable handle to the process's input.
+    pub fn input(&self) -> SessionInput {
+        self.input.clone()
+    }
+
+    /// The host PID of an exec process.
+    pub fn pid(&self) -> Option<i32> {
+        self.input.shared.peer.pid()
+    }
+
+    /// The process's next output; `None` after [`Output::Ended`]. Cancel safe.
+    ///
+    /// # Errors
+    /// The streams are unavailable, or the process's exit status is unknown.
+    pub async fn next(&mut self) -> Result<Option<Output>> {
+        if self.ended {
+            return Ok(None);
+        }
+        let Shared { socket, peer, .. } = &*self.input.shared;
+        loop {
+            if let Some(output) = self.decoder.decode()? {
+                self.ended = matches!(output, Output::Ended(_));
+                return Ok(Some(output));
+            }
+            socket.readable().await.map_err(|error| system_error("read from a session", error))?;
+            match read_available_output(socket, &mut self.decoder) {
+                Ok(count) if count > 0 => {}
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+                // A connection that was cut may be at its end, or broken.
+                Ok(_) | Err(_) => {
+                    // A program on another machine is only known to be lost once both directions have ended.
+                    rustix::net::shutdown(socket, rustix::net::Shutdown::Both).ok();
+                    let peer = peer.clone();
+                    let exit_code = run_blocking(move || Ok(peer.after_hang_up()?)).await?;
+                    self.ended = true;
+                    return Ok(Some(Output::Ended(exit_code)));
+                }
+            }
+        }
+    }
+
+    /// The process's output as a stream.
+    pub fn outputs(self) -> impl Stream<Item = Result<Output>> + Send {
+        stream::try_unfold(self, async |mut session| Ok(session.next().await?.map(|output| (output, session))))
+    }
+}
+
+/// Reads what is available; returns the byte count. Separate from [`AsyncSession::next`] to keep the buffer out of its
+/// future.
+fn read_available_output(socket: &UnixStream, decoder: &mut OutputDecoder) -> io::Result<usize> {
+    let mut buffer = [0; READ_SIZE];
+    let count = socket.try_read(&mut buffer)?;
+    decoder.push(&buffer[..count]);
+    Ok(count)
+}
+
+impl SessionInput {
+    /// Sends input to the process, waiting under backpressure. If cancelled, the input is sent entirely or not at all.
+    ///
+    /// # Errors
+    /// The program has ended.
+    pub async fn send(&self, input: Input<'_>) -> Result<()> {
+        self.flush_pending_input(PENDING_INPUT_MAX).await?;
+        input.encode(&mut self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner));
+        self.flush_pending_input(0).await
+    }
+
+    /// Sends a signal to the process, ahead of any queued input.
+    ///
+    /// # Errors
+    /// The signal is invalid, or the process is unreachable.
+    pub async fn signal(&self, number: i32) -> Result<()> {
+        let peer = self.shared.peer.clone();
+        run_blocking(move || Ok(peer.signal(number)?)).await
+    }
+
+    /// Writes until at most `left` bytes are queued.
+    async fn flush_pending_input(&self, left: usize) -> Result<()> {
+        loop {
+            let written = {
+                let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                if waiting.len() <= left {
+                    return Ok(());
+                }
+                let written = self.shared.socket.try_write(&waiting);
+                if let Ok(count) = written {
+                    waiting.drain(..count);
+                }
+                written
+            };
+            match written {
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    let writable = self.shared.socket.writable().await;
+                    writable.map_err(|error| system_error("write to a session", error))?;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(system_error("write to a session", error)),
+            }
+        }
+    }
+}
+
+/// Waits until the container has started, and returns the session with its process.
+///
+/// # Errors
+/// The container was removed instead, or could not be started.
+pub async fn await_session(ahead: Ahead) -> Result<AsyncSession> {
+    let awaited = match ahead {
+        Ahead::Running(session) => return AsyncSession::new(session),
+        Ahead::Awaited(awaited) => awaited,
+    };
+    let failed = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
+    let listener = UnixListener::from_std(awaited.listener()?).map_err(failed)?;
+    let (socket, _) = listener.accept().await.map_err(failed)?;
+    AsyncSession::new(awaited.session(socket.into_std().map_err(failed)?)?)
+}
+
+fn system_error(call: &'static str, source: io::Error) -> Error {
+    skep_runtime::Error::System { call, source }.into()
+}
+
+#[cfg(test)]
+#[path = "session_tests.rs"]
+mod tests;

@@ -1,0 +1,180 @@
+//! Waits asynchronously for a container to exit or be removed, without holding a thread.
+
+use skep_runtime::{Ahead, Output, Runtime};
+
+use super::session::await_session;
+use crate::ErrorKind;
+use crate::blocking::run_blocking;
+use crate::error::{Error, Result};
+
+/// The condition to wait for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WaitCondition {
+    /// The container is not running.
+    #[default]
+    NotRunning,
+    /// The current run exits, or the next one if the container is not running.
+    NextExit,
+    /// It is removed.
+    Removed,
+}
+
+/// Starts waiting for a container; the future yields its exit code. No event after this function returns is missed.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`].
+pub async fn wait(
+    runtime: Runtime,
+    container: String,
+    until: WaitCondition,
+) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
+    let mut seen = match observe_container_state(&runtime, container.clone(), until).await {
+        // The container was removed on exit: clients call wait only after reading its last output.
+        Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
+            let (journal, id) = (runtime.journal(), container);
+            run_blocking(move || {
+                let exit_code = journal.late_exit_code(&id).ok_or(error)?;
+                Ok(WaitState { id, exit_code, ahead: None })
+            })
+            .await?
+        }
+        seen => seen?,
+    };
+    Ok(async move {
+        loop {
+            let exit_code = match seen.ahead.take() {
+                Some(ahead) => await_exit_code(&runtime, &seen, ahead).await?,
+                None => seen.exit_code,
+            };
+            if until != WaitCondition::Removed {
+                return Ok(exit_code);
+            }
+            seen = match observe_container_state(&runtime, seen.id, until).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(exit_code),
+                seen => WaitState { exit_code, ..seen? },
+            };
+        }
+    })
+}
+
+/// The observed state of a container.
+struct WaitState {
+    id: String,
+    /// The exit code of its last run.
+    exit_code: i32,
+    /// A handle to the exit of the current or next run, if that is awaited.
+    ahead: Option<Ahead>,
+}
+
+async fn observe_container_state(runtime: &Runtime, container: String, until: WaitCondition) -> Result<WaitState> {
+    let runtime = runtime.clone();
+    run_blocking(move || observe_container_state_blocking(&runtime, &container, until)).await
+}
+
+fn observe_container_state_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
+    let (record, state) = runtime.record(container)?;
+    let over = |exit_code| WaitState { id: record.id.clone(), exit_code, ahead: None };
+    if until == WaitCondition::NotRunning && !state.status.is_active() {
+        return Ok(over(state.exit_code));
+    }
+    match runtime.wait_for_next_exit(&record.id) {
+        // It has ended since.
+        Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(over(runtime.wait(&record.id)?)),
+        Err(skep_runtime::Error::NotRunning(_)) => Ok(over(runtime.wait(&record.id)?)),
+        ahead => Ok(WaitState { ahead: Some(ahead?), ..over(state.exit_code) }),
+    }
+}
+
+/// Waits for the run that `ahead` refers to; returns its exit code.
+async fn await_exit_code(runtime: &Runtime, seen: &WaitState, ahead: Ahead) -> Result<i32> {
+    let mut session = await_session(ahead).await?;
+    loop {
+        match session.next().await {
+            Ok(Some(Output::Ended(exit_code))) => return Ok(exit_code),
+            Ok(Some(_)) => {}
+            // It never ran: it could not be started, or was removed.
+            Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
+                let (runtime, id) = (runtime.clone(), seen.id.clone());
+                let found = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
+                return Ok(found.unwrap_or(seen.exit_code));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::pin::pin;
+
+    use futures::FutureExt;
+    use skep_runtime::Subject;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::streams::fixture::Container;
+
+    const ENDED: &[u8] = b"x\0\0\0\x0f{\"exit_code\":7}";
+
+    async fn waited(container: &Container, until: WaitCondition) -> impl Future<Output = Result<i32>> + Send + use<> {
+        wait(container.runtime.clone(), container.id.clone(), until).await.unwrap()
+    }
+
+    /// As the shim of a container that is started: calls who waits.
+    async fn started(container: &Container) -> UnixStream {
+        let entries = std::fs::read_dir(container.runtime.roots().run_root.join("ahead")).unwrap();
+        let mut paths = entries.map(|entry| entry.unwrap().path());
+        let socket = paths.find(|path| path.extension().is_some_and(|extension| extension == "sock")).unwrap();
+        UnixStream::connect(socket).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_end_of_a_life_is_told_by_its_shim() {
+        let container = Container::running();
+        let listener = container.listen();
+        let exit = waited(&container, WaitCondition::NotRunning).await;
+        let (mut shim, _) = listener.accept().await.unwrap();
+        shim.write_all(ENDED).await.unwrap();
+        assert_eq!(exit.await.unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn who_does_not_run_is_waited_for_only_where_that_is_asked_for() {
+        let container = Container::running();
+        container.end(3);
+        assert_eq!(waited(&container, WaitCondition::NotRunning).await.now_or_never().unwrap().unwrap(), 3);
+        let mut exit = pin!(waited(&container, WaitCondition::NextExit).await);
+        assert!(exit.as_mut().now_or_never().is_none());
+        started(&container).await.write_all(ENDED).await.unwrap();
+        assert_eq!(exit.await.unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn a_removal_tells_of_the_last_life() {
+        let container = Container::running();
+        container.end(3);
+        let exit = waited(&container, WaitCondition::Removed).await;
+        let mut shim = started(&container).await;
+        container.remove();
+        shim.write_all(ENDED).await.unwrap();
+        assert_eq!(exit.await.unwrap(), 7);
+        let gone = wait(container.runtime.clone(), container.id.clone(), WaitCondition::Removed).await;
+        assert_eq!(gone.err().map(|error| error.kind()), Some(ErrorKind::NotFound));
+    }
+
+    #[tokio::test]
+    async fn who_asks_a_moment_late_is_told_of_the_last_end_and_of_no_next() {
+        let container = Container::running();
+        container.remove();
+        let ended = BTreeMap::from([("exitCode".to_owned(), "3".to_owned())]);
+        container.runtime.journal().record(Subject::Container, "die", &container.id, ended);
+        for until in [WaitCondition::NotRunning, WaitCondition::Removed] {
+            assert_eq!(waited(&container, until).await.await.unwrap(), 3);
+        }
+        let next = wait(container.runtime.clone(), container.id.clone(), WaitCondition::NextExit).await;
+        assert_eq!(next.err().map(|error| error.kind()), Some(ErrorKind::NotFound));
+    }
+}

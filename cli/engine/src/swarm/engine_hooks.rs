@@ -1,0 +1,50 @@
+//! Implements the calls that the worker's executor makes to the engine.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use skep_cluster::executor::NodeNetwork;
+use skep_cluster::model::Resources;
+use skep_net::Finding;
+use skep_worker::{EngineHooks, ServiceImages};
+
+use crate::advertised::AdvertisedState;
+use crate::agent::diagnose_this_agent;
+use crate::docker::swarm::Advertised;
+use crate::engine::Engine;
+use crate::error::Result;
+use crate::firewall::monitor::FirewallMonitor;
+
+/// The engine of a running agent.
+pub(super) struct AgentEngine {
+    pub(super) engine: Engine,
+    /// Advertised settings that override the stored ones.
+    pub(super) advertised: Advertised,
+    /// Keeps the swarm's ports open in the host's firewall.
+    pub(super) firewall: FirewallMonitor,
+}
+
+#[async_trait]
+impl EngineHooks for AgentEngine {
+    fn advertised(&self) -> Result<(BTreeMap<String, String>, Resources)> {
+        let mut state = AdvertisedState::load(&self.engine.roots().root)?;
+        state.apply_changes(&self.advertised)?;
+        let resources = state.generic_resources();
+        Ok((state.labels, resources))
+    }
+
+    fn update_firewall(&self, network: Option<&NodeNetwork>) {
+        self.firewall.set_network(network);
+    }
+
+    fn diagnose(&self) -> Vec<Finding> {
+        let mut findings = diagnose_this_agent();
+        findings.extend(self.engine.diagnose_firewall());
+        findings
+    }
+
+    async fn maintain(&self, request: &[u8], service_images: BoxFuture<'_, Result<ServiceImages>>) -> Result<Vec<u8>> {
+        self.engine.maintain(request, service_images).await
+    }
+}

@@ -1,0 +1,191 @@
+//! The files of this host's volumes: export, import, backup and restore. Everything here blocks, and needs no swarm.
+
+use std::io::{Read, Write};
+use std::path::Path;
+
+use skep_cluster::api::{
+    BackupPolicy, BackupSnapshot, CatalogEntry, CheckReport, ListCatalogResponse, SnapshotRemoval, StartRestoreResponse,
+};
+use skep_cluster::catalog::{Selection, Snapshot};
+use skep_worker::volume_data;
+pub use skep_worker::volume_data::{
+    HELPER_COMMAND, RepositoryFiles, RestoreOptions, Verification, VerifyOptions, run_helper,
+};
+
+use crate::engine::Engine;
+use crate::error::Result;
+
+impl Engine {
+    /// Writes a volume's files as a tar archive. Returns a warning for each running container that can write to it.
+    ///
+    /// # Errors
+    /// The volume does not exist or is backed by its own mount, or reading or writing fails.
+    pub fn export_volume(&self, name: &str, output: impl Write) -> Result<Vec<String>> {
+        volume_data::export_volume(&self.runtime()?, name, output)
+    }
+
+    /// Creates a volume from a tar archive, completely or not at all. Returns a note on where replaced files were kept, or "".
+    ///
+    /// # Errors
+    /// The volume has files and `replace` is false, a container is running on it, or the archive cannot be unpacked.
+    pub fn import_volume(&self, name: &str, input: impl Read, replace: bool) -> Result<String> {
+        volume_data::import_volume(&self.runtime()?, name, input, replace)
+    }
+
+    /// Ends, on this node, the move or restore that has locked a volume. It is not an error if there is none.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`], or the lock cannot be removed.
+    pub fn unlock_volume(&self, name: &str) -> Result<()> {
+        Ok(self.runtime()?.volumes().unlock(name)?)
+    }
+
+    /// Backs up a volume, creating the repository if needed. Hooks run in the only running container that uses the volume.
+    ///
+    /// # Errors
+    /// The volume or the repository cannot be used, or a hook fails. Consistency `stop` is refused while a writer is running.
+    pub fn back_up_volume(
+        &self,
+        name: &str,
+        repository: &RepositoryFiles,
+        policy: &BackupPolicy,
+    ) -> Result<BackupSnapshot> {
+        Ok(self.back_up_volume_with_note(name, repository, policy)?.0)
+    }
+
+    /// As [`Self::back_up_volume`], and also returns the notes for the user, or "".
+    ///
+    /// # Errors
+    /// As [`Self::back_up_volume`].
+    pub fn back_up_volume_with_note(
+        &self,
+        name: &str,
+        repository: &RepositoryFiles,
+        policy: &BackupPolicy,
+    ) -> Result<(BackupSnapshot, String)> {
+        let saved = self.back_up_volumes(&[name.to_owned()], repository, policy)?;
+        Ok((Snapshot::parse(&saved.entries[0]).to_api(), saved.notes.join("; ")))
+    }
+
+    /// Backs up several volumes at the same instant, as one set. With a retention, it also prunes the repository once a day.
+    ///
+    /// # Errors
+    /// As [`Self::back_up_volume`].
+    pub fn back_up_volumes(
+        &self,
+        names: &[String],
+        repository: &RepositoryFiles,
+        policy: &BackupPolicy,
+    ) -> Result<Selection> {
+        volume_data::back_up_volumes(&self.runtime()?, names, repository, policy)
+    }
+
+    /// Restores a snapshot of volume `name` as the volume `restore_as`. `at` is "latest", an ID prefix or a time; an empty
+    /// `from_host` means any. Returns a note on where replaced files were kept, or "".
+    ///
+    /// # Errors
+    /// No single snapshot matches, it cannot be read, or a container is running on the volume. The volume is then unchanged.
+    pub fn restore_volume(
+        &self,
+        name: &str,
+        restore_as: &str,
+        at: &str,
+        from_host: &str,
+        repository: &RepositoryFiles,
+    ) -> Result<String> {
+        let mut options = RestoreOptions::default();
+        [options.volume, options.restore_as, options.at, options.from_host] =
+            [name, restore_as, at, from_host].map(str::to_owned);
+        options.is_single_volume = true;
+        Ok(self.restore_volumes(&options, repository)?.notes.join("; "))
+    }
+
+    /// Restores a volume and those that were saved with it, all or none. Returns the snapshots that it has taken.
+    ///
+    /// # Errors
+    /// As [`Self::restore_volume`].
+    pub fn restore_volumes(
+        &self,
+        options: &RestoreOptions,
+        repository: &RepositoryFiles,
+    ) -> Result<StartRestoreResponse> {
+        volume_data::restore_volumes(&self.runtime()?, options, repository)
+    }
+
+    /// Restores a set into scratch volumes, and runs a command on them in a container without a network.
+    ///
+    /// # Errors
+    /// No single set matches, it cannot be restored, or the command cannot be started or times out.
+    pub fn verify_backup(&self, options: &VerifyOptions, repository: &RepositoryFiles) -> Result<Verification> {
+        volume_data::verify_backup(&self.runtime()?, options, repository)
+    }
+
+    /// The snapshots that skep has saved in a repository, oldest first.
+    ///
+    /// # Errors
+    /// The repository cannot be opened or read.
+    pub fn list_backups(&self, repository: &RepositoryFiles) -> Result<Vec<BackupSnapshot>> {
+        volume_data::list_backups(repository)
+    }
+
+    /// As [`Self::list_backups`], with the tags, and with the IDs of the snapshots that are known to be damaged.
+    ///
+    /// # Errors
+    /// As [`Self::list_backups`].
+    pub fn list_backup_catalog(&self, repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
+        volume_data::list_backup_catalog(repository)
+    }
+
+    /// Looks for missing and damaged objects, and has later backups upload their data again.
+    ///
+    /// # Errors
+    /// The repository cannot be used. Damage is not an error, but part of the report.
+    pub fn check_backups(&self, repository: &RepositoryFiles, reads_data: bool) -> Result<CheckReport> {
+        volume_data::check_backups(&self.runtime()?, repository, reads_data)
+    }
+
+    /// Removes snapshots with the others of their sets, and returns them all. Their data stays until it is pruned.
+    ///
+    /// # Errors
+    /// An ID is unknown, a snapshot is protected, or the repository cannot be written.
+    pub fn remove_backups(&self, repository: &RepositoryFiles, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
+        volume_data::remove_backups(&self.runtime()?, repository, removal)
+    }
+
+    /// Marks the data that no snapshot needs, and deletes what was marked a day ago.
+    ///
+    /// # Errors
+    /// The repository is damaged or cannot be written.
+    pub fn prune_backups(&self, repository: &RepositoryFiles) -> Result<()> {
+        volume_data::prune_backups(repository)
+    }
+
+    /// Downloads a snapshot of the swarm's state and its key to two new files with mode 0600.
+    ///
+    /// # Errors
+    /// One of the files exists, no snapshot matches `at`, or the repository cannot be read.
+    pub fn fetch_swarm_snapshot(
+        &self,
+        repository: &RepositoryFiles,
+        at: &str,
+        file: &Path,
+        key_file: &Path,
+    ) -> Result<()> {
+        self.fetch_swarm_snapshot_from(repository, at, "", file, key_file).map(drop)
+    }
+
+    /// As [`Self::fetch_swarm_snapshot`], among the origins with this prefix. Returns the snapshot that it has taken.
+    ///
+    /// # Errors
+    /// As [`Self::fetch_swarm_snapshot`].
+    pub fn fetch_swarm_snapshot_from(
+        &self,
+        repository: &RepositoryFiles,
+        at: &str,
+        origin: &str,
+        file: &Path,
+        key_file: &Path,
+    ) -> Result<Selection> {
+        volume_data::fetch_swarm_snapshot_from(&self.runtime()?, repository, at, origin, file, key_file)
+    }
+}

@@ -1,0 +1,477 @@
+//! Converts a swarm task to its container's configuration. No I/O.
+
+use std::collections::BTreeMap;
+
+use skep_base::interface_options::parse_interface_options;
+use skep_base::mount;
+use skep_cluster::api::MountType;
+use skep_cluster::executor::ExecutorError;
+use skep_cluster::model::{
+    BlobKind, BlobReference, ContainerSpec, Device as ModelDevice, GRACE_DEFAULT_NS, HealthCheck as ModelHealthCheck,
+    Mount, PortConfig, PublishMode, Resources, Task, TaskSpec, Ulimit as ModelUlimit, blob_references,
+};
+use skep_common::duration;
+use skep_net::{PortMapping, PublishedPort};
+use skep_runtime::config::TASK_LABEL;
+use skep_runtime::config::{
+    CgroupLimits, ContainerConfig, Device, DeviceRequest, EndpointConfig, HealthCheck, Limits, LogConfig, MemoryFile,
+    MountSpec, NetworkMode, RestartPolicy, Ulimit,
+};
+
+use super::template::TemplateContext;
+use crate::ports;
+
+/// The container's name: `web.1.TASKID`, or `web.NODEID.TASKID` of a global service.
+pub(crate) fn task_container_name(task: &Task) -> String {
+    let service = &task.service_annotations.name;
+    match task.slot {
+        0 => format!("{service}.{}.{}", task.node_id, task.id),
+        slot => format!("{service}.{slot}.{}", task.id),
+    }
+}
+
+/// Builds a task's container configuration; `assigned` looks up a network assigned to this node.
+pub(crate) fn container_config(
+    task: &Task,
+    hostname: &str,
+    assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
+) -> Result<ContainerConfig, ExecutorError> {
+    let facts = TemplateContext::new(task, hostname);
+    let (spec, container) = (&task.spec, &task.spec.container);
+    let (network, endpoints) = build_network_endpoints(task, assigned)?;
+    let mut config = ContainerConfig {
+        image: container.image.clone(),
+        name: Some(task_container_name(task)),
+        cmd: container.args.clone(),
+        entrypoint: (!container.command.is_empty()).then(|| container.command.clone()),
+        env: container.env.iter().map(|variable| facts.expand(variable)).collect::<Result<_, _>>()?,
+        working_dir: non_empty(&container.dir),
+        user: non_empty(&container.user),
+        hostname: non_empty(&facts.expand(&container.hostname)?),
+        init: container.init.then_some(true),
+        tty: container.tty,
+        stdin_open: container.open_stdin,
+        stdin_once: skep_cluster::one_off::is_one_off(&task.service_annotations),
+        labels: task_container_labels(task),
+        mounts: build_mount_specs(container, &facts)?,
+        secret_env: container.secrets.iter().filter(|it| it.is_env).map(|it| it.target.clone()).collect(),
+        memory_files: blob_references(container)
+            .filter(|(_, reference)| !reference.is_env)
+            .map(|(kind, reference)| to_memory_file(kind, reference))
+            .collect(),
+        network,
+        endpoints,
+        ports: host_mode_port_mappings(task),
+        // A task is one-shot: the orchestrator makes the next one.
+        restart: RestartPolicy::No,
+        limits: to_container_limits(spec),
+        cap_add: container.cap_add.clone(),
+        cap_drop: container.cap_drop.clone(),
+        read_only: container.read_only,
+        health: container.health_check.as_ref().map(to_runtime_health_check),
+        stop_signal: non_empty(&container.stop_signal),
+        stop_timeout: Some(stop_grace_period_seconds(container)),
+        ulimits: container.ulimits.iter().map(to_runtime_ulimit).collect(),
+        sysctls: container.sysctls.clone(),
+        extra_hosts: container.hosts.iter().filter_map(|line| parse_extra_host(line)).collect(),
+        dns: container.dns_nameservers.iter().filter_map(|address| address.parse().ok()).collect(),
+        dns_search: container.dns_search.clone(),
+        dns_options: container.dns_options.clone(),
+        oom_score_adj: i32::try_from(container.oom_score_adj).ok().filter(|score| *score != 0),
+        group_add: container.groups.clone(),
+        privileged: container.privileged,
+        devices: container.devices.iter().filter(|device| !device.is_named()).map(to_runtime_device).collect(),
+        device_requests: build_cdi_device_request(container).into_iter().collect(),
+        pid_mode: container.pid_mode.clone(),
+        ipc_mode: container.ipc_mode.clone(),
+        userns_mode: container.userns_mode.clone(),
+        shm_size: u64::try_from(container.shm_size_bytes).ok().filter(|bytes| *bytes != 0),
+        security_opt: container.security_opt.clone(),
+        ..ContainerConfig::default()
+    };
+    config.env.extend(task.assigned_resources.iter().flat_map(generic_resource_env_vars));
+    if let Some(driver) = task.log_driver() {
+        config.log = LogConfig { driver: driver.name.clone(), options: driver.options.clone() };
+    }
+    Ok(config)
+}
+
+/// The labels of a task's container.
+pub fn task_container_labels(task: &Task) -> BTreeMap<String, String> {
+    let name = task_container_name(task);
+    let own = [
+        ("com.docker.swarm.node.id", task.node_id.as_str()),
+        ("com.docker.swarm.service.id", task.service_id.as_str()),
+        ("com.docker.swarm.service.name", task.service_annotations.name.as_str()),
+        ("com.docker.swarm.task", ""),
+        (TASK_LABEL, task.id.as_str()),
+        ("com.docker.swarm.task.name", name.as_str()),
+    ];
+    let mut labels = task.spec.container.labels.clone();
+    labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    labels
+}
+
+/// `DOCKER_RESOURCE_KIND` with the names of the units that the task was given, or with their number.
+fn generic_resource_env_vars(given: &Resources) -> Vec<String> {
+    let variable = |kind: &String, value: String| format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase());
+    let named = given.named.iter().map(|(kind, units)| variable(kind, units.names.join(",")));
+    named.chain(given.generic.iter().map(|(kind, count)| variable(kind, count.to_string()))).collect()
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+fn build_network_endpoints(
+    task: &Task,
+    assigned: impl Fn(&str) -> Option<AssignedNetworkInfo>,
+) -> Result<(NetworkMode, Vec<EndpointConfig>), ExecutorError> {
+    let targets = task.spec.networks.iter().map(|network| network.target.as_str());
+    match targets.into_iter().find(|target| matches!(*target, "host" | "none")) {
+        Some("host") => return Ok((NetworkMode::Host, Vec::new())),
+        Some(_) => return Ok((NetworkMode::None, Vec::new())),
+        None => {}
+    }
+    let mut endpoints = Vec::new();
+    for attached in &task.networks {
+        let id = &attached.network_id;
+        if *id == "bridge" {
+            let local =
+                EndpointConfig { network: id.to_string(), aliases: attached.aliases.clone(), ..Default::default() };
+            endpoints.push((false, local));
+            continue;
+        }
+        // The assignment of the network comes with the task's; until it has, the task waits.
+        let known = assigned(id)
+            .ok_or_else(|| ExecutorError::Temporary(format!("network {id} has not reached this node yet")))?;
+        if known.own {
+            let own = EndpointConfig {
+                network: id.to_string(),
+                network_name: Some(known.name),
+                aliases: attached.aliases.clone(),
+                ..EndpointConfig::default()
+            };
+            endpoints.push((false, own));
+            continue;
+        }
+        let address = attached.address.split('/').next().unwrap_or_default();
+        let address = address
+            .parse()
+            .map_err(|_| ExecutorError::Fatal(format!("the task has an invalid address {:?}", attached.address)))?;
+        let endpoint = EndpointConfig {
+            network: id.to_string(),
+            overlay: true,
+            network_name: Some(known.name),
+            address: Some(address),
+            aliases: attached.aliases.clone(),
+            published: if known.ingress { ingress_published_ports(task) } else { Vec::new() },
+            route_ports: if known.ingress { route_ports(task) } else { Vec::new() },
+            ..EndpointConfig::default()
+        };
+        endpoints.push((known.ingress, endpoint));
+    }
+    for (_, endpoint) in &mut endpoints {
+        let asked = task.spec.networks.iter().find(|asked| asked.target.as_str() == endpoint.network);
+        let options = asked.map(|asked| asked.driver_opts.clone()).unwrap_or_default();
+        (endpoint.interface, endpoint.sysctls) =
+            parse_interface_options(options).map_err(|error| ExecutorError::Fatal(error.to_string()))?;
+    }
+    // eth0 is on the service's own network, where users look for it; the routing mesh comes after.
+    endpoints.sort_by_key(|(ingress, _)| *ingress);
+    Ok((NetworkMode::Endpoints, endpoints.into_iter().map(|(_, endpoint)| endpoint).collect()))
+}
+
+/// The routing mesh's published ports that forward to the task.
+pub(crate) fn ingress_published_ports(task: &Task) -> Vec<PublishedPort> {
+    let mapping = |port: &PortConfig| {
+        Some(PublishedPort {
+            host_ip: None,
+            published: to_nonzero_port(port.published_port)?,
+            target: to_nonzero_port(port.target_port)?,
+            protocol: ports::to_net_protocol(port.protocol),
+            // Masquerading is done on the node where the connection came in.
+            masquerade: false,
+        })
+    };
+    task.endpoint.ports.iter().filter(|port| port.is_ingress()).filter_map(mapping).collect()
+}
+
+/// The ports that HTTP proxies dial, each with its container port.
+pub(crate) fn route_ports(task: &Task) -> Vec<(u16, u16)> {
+    let mut ports: Vec<u16> =
+        task.endpoint.route_ports.iter().filter_map(|usage| to_nonzero_port(usage.port)).collect();
+    ports.dedup();
+    ports.into_iter().map(|port| (skep_cluster::model::dialled_port(task.id.as_str(), port), port)).collect()
+}
+
+fn to_nonzero_port(port: u32) -> Option<u16> {
+    u16::try_from(port).ok().filter(|port| *port != 0)
+}
+
+fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
+    let mapping = |port: &PortConfig| {
+        Some(PortMapping {
+            host_ip: port.host_ip.parse().ok(),
+            host_port: to_nonzero_port(port.published_port),
+            container_port: to_nonzero_port(port.target_port)?,
+            protocol: ports::to_net_protocol(port.protocol),
+        })
+    };
+    task.endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).filter_map(mapping).collect()
+}
+
+fn build_mount_specs(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
+    let one = |given: &Mount| {
+        let mut spec = mount::from_proto_mount(given);
+        if spec.kind == mount::Kind::Bind {
+            spec.relabel =
+                mount::relabel::from_container_labels(&container.labels, &spec.source).map_err(ExecutorError::Fatal)?;
+        }
+        spec.source = facts.expand(&spec.source)?;
+        spec.target = facts.expand(&spec.target)?;
+        for value in spec.volume_options.values_mut().chain(spec.volume_labels.values_mut()) {
+            *value = facts.expand(value)?;
+        }
+        mount::to_runtime_mount(&spec).map_err(ExecutorError::Fatal)
+    };
+    container.mounts.iter().map(one).collect()
+}
+
+/// The images mounted into a task's container, besides its own.
+pub(crate) fn mounted_images(task: &Task, hostname: &str) -> Result<Vec<String>, ExecutorError> {
+    let facts = TemplateContext::new(task, hostname);
+    let mounted = task.spec.container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+    mounted.map(|mount| facts.expand(&mount.source)).collect()
+}
+
+fn to_memory_file(kind: BlobKind, reference: &BlobReference) -> MemoryFile {
+    MemoryFile { target: reference.path(kind), uid: reference.uid, gid: reference.gid, mode: reference.mode }
+}
+
+fn to_container_limits(spec: &TaskSpec) -> Limits {
+    let (limits, reserved) = (&spec.resources.limits, &spec.resources.reservations);
+    let positive = |value: i64| (value > 0).then_some(value);
+    let cgroup = CgroupLimits {
+        memory: positive(limits.memory_bytes),
+        memory_reservation: positive(reserved.memory_bytes),
+        pids: positive(spec.resources.limit_pids),
+        // A container's limit is of memory and swap together.
+        memory_swap: spec.resources.swap_bytes.map(|swap| match swap {
+            0.. => limits.memory_bytes.saturating_add(swap),
+            _ => -1,
+        }),
+        memory_swappiness: spec.resources.memory_swappiness,
+        ..CgroupLimits::default()
+    };
+    Limits { nano_cpus: positive(limits.nano_cpus).map(|cpus| cpus.max(skep_common::limits::NANO_CPUS_MIN)), cgroup }
+}
+
+/// The update that brings a container's limits to its task's; `None` if they match. A removed limit is set to the
+/// maximum.
+pub(crate) fn compute_limits_update(present: &Limits, spec: &TaskSpec) -> Option<Limits> {
+    let wanted = to_container_limits(spec);
+    let changed = |present: Option<i64>, wanted: Option<i64>, none: i64| {
+        let (present, wanted) = (present.unwrap_or(none), wanted.unwrap_or(none));
+        (present != wanted).then_some(wanted)
+    };
+    let cpus = changed(present.nano_cpus, wanted.nano_cpus, 0);
+    // Swap follows memory: without a memory limit there is no swap limit.
+    let memory = |limits: &Limits| match limits.cgroup.memory {
+        None | Some(i64::MAX) => (i64::MAX, Some(-1)),
+        Some(memory) => (memory, limits.cgroup.memory_swap),
+    };
+    let memory = Some(memory(&wanted)).filter(|wanted| *wanted != memory(present));
+    let limits = Limits {
+        nano_cpus: cpus.filter(|cpus| *cpus > 0),
+        cgroup: CgroupLimits {
+            memory: memory.map(|(memory, _)| memory),
+            memory_swap: memory.and_then(|(_, swap)| swap),
+            pids: changed(present.cgroup.pids, wanted.cgroup.pids, -1),
+            cpu_quota: cpus.filter(|cpus| *cpus == 0).map(|_| -1),
+            ..CgroupLimits::default()
+        },
+    };
+    (limits != Limits::default()).then_some(limits)
+}
+
+fn to_runtime_health_check(check: &ModelHealthCheck) -> HealthCheck {
+    HealthCheck {
+        test: check.test.clone(),
+        interval_ns: check.interval_ns,
+        timeout_ns: check.timeout_ns,
+        start_period_ns: check.start_period_ns,
+        start_interval_ns: check.start_interval_ns,
+        retries: check.retries.into(),
+    }
+}
+
+/// Whole seconds, rounded up.
+pub(crate) fn stop_grace_period_seconds(container: &ContainerSpec) -> i64 {
+    let nanoseconds = container.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS).max(0);
+    nanoseconds / duration::SECOND_NS + i64::from(nanoseconds % duration::SECOND_NS > 0)
+}
+
+fn to_runtime_ulimit(limit: &ModelUlimit) -> Ulimit {
+    let number = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
+    Ulimit { name: limit.name.clone(), soft: number(limit.soft), hard: number(limit.hard) }
+}
+
+fn to_runtime_device(device: &ModelDevice) -> Device {
+    let (target, permissions) = (device.target.clone(), device.permissions.clone());
+    Device { source: device.source.clone().into(), target, permissions }
+}
+
+fn build_cdi_device_request(container: &ContainerSpec) -> Option<DeviceRequest> {
+    let named = container.devices.iter().filter(|device| device.is_named());
+    let names: Vec<String> = named.map(|device| device.source.clone()).collect();
+    (!names.is_empty()).then(|| DeviceRequest::of_names(names))
+}
+
+/// `10.0.0.1 db.test db` → `db.test db:10.0.0.1`
+fn parse_extra_host(line: &str) -> Option<String> {
+    let (address, names) = line.trim().split_once(char::is_whitespace)?;
+    Some(format!("{}:{address}", names.split_whitespace().collect::<Vec<_>>().join(" ")))
+}
+
+/// The network details that a task's container needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AssignedNetworkInfo {
+    pub(crate) name: String,
+    pub(crate) ingress: bool,
+    /// Not an overlay: this host allocates its addresses.
+    pub(crate) own: bool,
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use skep_cluster::model::{Annotations, Endpoint, NetworkAttachment, NetworkAttachmentSpec};
+
+    fn task() -> Task {
+        Task {
+            id: "t1".into(),
+            slot: 3,
+            node_id: "n1".into(),
+            service_id: "s1".into(),
+            service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
+            spec: TaskSpec {
+                container: ContainerSpec {
+                    image: "nginx:latest@sha256:ab".to_owned(),
+                    env: vec!["WHO={{.Node.Hostname}}".to_owned()],
+                    hosts: vec!["10.0.0.1 db".to_owned()],
+                    stop_grace_period_ns: Some(1_500_000_000),
+                    ..ContainerSpec::default()
+                },
+                ..TaskSpec::default()
+            },
+            networks: vec![
+                NetworkAttachment {
+                    network_id: "ing".into(),
+                    address: "10.0.0.7/24".to_owned(),
+                    ..NetworkAttachment::default()
+                },
+                NetworkAttachment {
+                    network_id: "app".into(),
+                    address: "10.0.1.3/24".to_owned(),
+                    ..NetworkAttachment::default()
+                },
+            ],
+            endpoint: Endpoint {
+                ports: vec![
+                    PortConfig { target_port: 80, published_port: 8080, ..PortConfig::default() },
+                    PortConfig {
+                        target_port: 81,
+                        published_port: 0,
+                        publish_mode: PublishMode::Host,
+                        ..PortConfig::default()
+                    },
+                ],
+                ..Endpoint::default()
+            },
+            ..Task::default()
+        }
+    }
+
+    fn known(id: &str) -> Option<AssignedNetworkInfo> {
+        Some(AssignedNetworkInfo { name: format!("{id}-net"), ingress: id == "ing", own: false })
+    }
+
+    #[test]
+    fn a_task_becomes_a_container() {
+        let config = container_config(&task(), "host1", known).unwrap();
+        assert_eq!(config.name.as_deref(), Some("web.3.t1"));
+        assert_eq!(config.env, ["WHO=host1"]);
+        assert_eq!(config.extra_hosts, ["db:10.0.0.1"]);
+        assert_eq!(config.stop_timeout, Some(2));
+        assert_eq!(config.labels["com.docker.swarm.service.name"], "web");
+        let networks: Vec<_> = config.endpoints.iter().map(|endpoint| endpoint.network.as_str()).collect();
+        assert_eq!(networks, ["app", "ing"]);
+        assert!(config.endpoints[0].published.is_empty());
+        let published: Vec<_> =
+            config.endpoints[1].published.iter().map(|port| (port.published, port.target)).collect();
+        assert_eq!(published, [(8080, 80)], "those of the task itself");
+        assert_eq!(config.ports.len(), 1);
+        assert_eq!((config.ports[0].container_port, config.ports[0].host_port), (81, None));
+    }
+
+    #[test]
+    fn an_interface_is_called_and_set_as_its_network_is_asked_for() {
+        let mut task = task();
+        let options = [
+            ("com.docker.network.endpoint.ifname", "lan0"),
+            ("com.docker.network.endpoint.sysctls", "net.ipv4.conf.IFNAME.forwarding=1"),
+        ];
+        let driver_opts = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        task.spec.networks =
+            vec![NetworkAttachmentSpec { target: "app".into(), driver_opts, ..NetworkAttachmentSpec::default() }];
+        let endpoints = container_config(&task, "host1", known).unwrap().endpoints;
+        assert_eq!((endpoints[0].interface.as_deref(), endpoints[1].interface.as_deref()), (Some("lan0"), None));
+        assert_eq!(endpoints[0].sysctls["net.ipv4.conf.IFNAME.forwarding"], "1");
+    }
+
+    #[test]
+    fn images_are_mounted_by_the_names_that_are_meant() {
+        let mut task = task();
+        let mut tools = Mount { source: "tools:{{.Service.Name}}".to_owned(), ..Mount::default() };
+        tools.set_type(MountType::Image);
+        task.spec.container.mounts = vec![Mount { source: "data".to_owned(), ..Mount::default() }, tools];
+        assert_eq!(mounted_images(&task, "host1").unwrap(), ["tools:web"]);
+    }
+
+    #[test]
+    fn limits_come_and_go() {
+        let mut spec = TaskSpec::default();
+        let none = to_container_limits(&spec);
+        assert_eq!(compute_limits_update(&none, &spec), None);
+        spec.resources.limits.memory_bytes = 64 << 20;
+        spec.resources.limits.nano_cpus = 500_000_000;
+        let given = compute_limits_update(&none, &spec).unwrap();
+        assert_eq!(
+            (given.cgroup.memory, given.nano_cpus, given.cgroup.pids),
+            (Some(64 << 20), Some(500_000_000), None)
+        );
+        assert_eq!(compute_limits_update(&to_container_limits(&spec), &spec), None);
+        let without_swap = to_container_limits(&spec);
+        spec.resources.swap_bytes = Some(1 << 20);
+        let swapping = compute_limits_update(&without_swap, &spec).unwrap().cgroup;
+        assert_eq!((swapping.memory, swapping.memory_swap), (Some(64 << 20), Some(65 << 20)), "of both together");
+        let taken = compute_limits_update(&to_container_limits(&spec), &TaskSpec::default()).unwrap();
+        assert_eq!((taken.cgroup.memory, taken.nano_cpus, taken.cgroup.cpu_quota), (Some(i64::MAX), None, Some(-1)));
+        assert_eq!(taken.cgroup.memory_swap, Some(-1));
+    }
+
+    #[test]
+    fn a_network_that_is_not_here_yet_is_waited_for() {
+        assert!(container_config(&task(), "host1", |_| None).unwrap_err().is_retryable());
+    }
+
+    #[test]
+    fn the_hosts_network_is_no_overlay() {
+        let mut task = task();
+        let network = NetworkAttachmentSpec { target: "host".into(), ..NetworkAttachmentSpec::default() };
+        task.spec.networks = vec![network];
+        assert_eq!(container_config(&task, "host1", known).unwrap().network, NetworkMode::Host);
+    }
+}

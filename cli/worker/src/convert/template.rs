@@ -1,0 +1,199 @@
+//! Expands Go templates such as `{{.Node.Hostname}}` in a task's environment, hostname, mounts, secrets and configs.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use serde_json::Value;
+use skep_cluster::executor::ExecutorError;
+use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_references};
+use skep_common::template::{self, Compiled, Lookup};
+
+/// The total output limit for one task's templates: each is bounded, but there can be thousands.
+const MADE_BYTES_MAX: usize = 64 << 20;
+
+/// The data available to one task's templates, and the number of bytes rendered so far.
+pub struct TemplateContext {
+    named: Value,
+    made: AtomicUsize,
+}
+
+impl TemplateContext {
+    /// Creates the context for a task on the node with this hostname.
+    pub fn new(task: &Task, hostname: &str) -> Self {
+        Self { named: task.template_facts(hostname, std::env::consts::ARCH), made: AtomicUsize::new(0) }
+    }
+
+    fn render(&self, template: &Compiled) -> Result<String, String> {
+        if self.made.load(Ordering::Relaxed) > MADE_BYTES_MAX {
+            return Err(format!("the task's templates expand to more than {MADE_BYTES_MAX} bytes in total"));
+        }
+        let text = template.render(&self.named)?;
+        self.made.fetch_add(text.len(), Ordering::Relaxed);
+        Ok(text)
+    }
+
+    /// The text with its templates expanded.
+    pub fn expand(&self, text: &str) -> Result<String, ExecutorError> {
+        if !text.contains("{{") {
+            return Ok(text.to_owned());
+        }
+        let expanded = template::compile_verbatim(text).and_then(|template| self.render(&template));
+        expanded.map_err(|error| ExecutorError::Fatal(format!("cannot expand {text:?}: {error}")))
+    }
+
+    /// The file contents of a task's secrets and configs, in the order of [`blob_references`], or a template error.
+    /// **Errors never reveal a secret's content**, or anything derived from it.
+    pub(crate) fn render_secrets_and_configs(
+        &self,
+        task: &Task,
+        blobs: &[Arc<AssignedBlob>],
+    ) -> Vec<Result<Vec<u8>, ExecutorError>> {
+        blobs
+            .iter()
+            .map(|blob| {
+                if blob.is_template { self.render_secret_or_config(task, blob, blobs) } else { Ok(blob.data.to_vec()) }
+            })
+            .collect()
+    }
+
+    fn render_secret_or_config(
+        &self,
+        task: &Task,
+        blob: &AssignedBlob,
+        all: &[Arc<AssignedBlob>],
+    ) -> Result<Vec<u8>, ExecutorError> {
+        let is_open = blob.kind() == BlobKind::Config;
+        let failed = |words: Option<&str>| {
+            let words = words.filter(|_| is_open).map(|words| format!(": {words}")).unwrap_or_default();
+            ExecutorError::Fatal(format!("{} {} cannot be expanded{words}", blob.kind(), blob.name))
+        };
+        let text = std::str::from_utf8(&blob.data).map_err(|_| failed(Some("it is not text")))?;
+        let missing = Arc::new(OnceLock::<(&str, String)>::new());
+        let lookup = |name: &'static str, known: Vec<(String, String)>| {
+            let missing = Arc::clone(&missing);
+            let find = move |wanted: &str| match known.iter().find(|(key, _)| key == wanted) {
+                Some((_, value)) => Ok(value.clone()),
+                // As docker has it.
+                None if name == "env" => Ok(String::new()),
+                None => {
+                    missing.set((name, wanted.to_owned())).ok();
+                    Err("not found".to_owned())
+                }
+            };
+            (name, Box::new(find) as Lookup)
+        };
+        let [secret, config, env] = TEMPLATE_LOOKUPS;
+        let lookups = vec![
+            lookup(secret, text_blobs_by_target(task, all, BlobKind::Secret)),
+            lookup(config, text_blobs_by_target(task, all, BlobKind::Config)),
+            lookup(env, self.expand_env_vars(task)?),
+        ];
+        let template = template::compile_with_lookups(text, lookups).map_err(|words| failed(Some(&words)))?;
+        let filled = self.render(&template).map_err(|words| {
+            let costly = words.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
+            let missing = missing.get().map(|(kind, target)| target_not_found_message(kind, target, text));
+            failed(missing.as_deref().or(costly))
+        })?;
+        Ok(filled.into_bytes())
+    }
+
+    /// The task's environment.
+    fn expand_env_vars(&self, task: &Task) -> Result<Vec<(String, String)>, ExecutorError> {
+        let variables = task.spec.container.env.iter().map(|variable| {
+            let variable = self.expand(variable)?;
+            let (name, value) = variable.split_once('=').unwrap_or((&variable, ""));
+            Ok((name.to_owned(), value.to_owned()))
+        });
+        variables.collect()
+    }
+}
+
+/// Names the target only if it is a literal in the template: a computed one may be derived from a secret.
+fn target_not_found_message(kind: &str, target: &str, template: &str) -> String {
+    match ['"', '`'].iter().any(|quote| template.contains(&format!("{quote}{target}{quote}"))) {
+        true => format!("{kind} target {target} not found"),
+        false => format!("{kind} target not found (its name is computed, and may show a secret)"),
+    }
+}
+
+/// A task's secrets or configs by target. Only text ones, since binary data cannot be part of a template.
+fn text_blobs_by_target(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(String, String)> {
+    let all = blob_references(&task.spec.container).zip(blobs).filter(|((kind, _), _)| *kind == wanted);
+    let text = |((_, reference), blob): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
+        Some((reference.target.clone(), String::from_utf8(blob.data.to_vec()).ok()?))
+    };
+    all.filter_map(text).collect()
+}
+
+/// Template functions that look up a task's secrets, configs and variables by the names that the task uses.
+pub const TEMPLATE_LOOKUPS: [&str; 3] = ["secret", "config", "env"];
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use skep_cluster::model::Annotations;
+
+    #[test]
+    fn expands_what_docker_expands() {
+        let task = Task {
+            id: "t1".into(),
+            slot: 2,
+            node_id: "n1".into(),
+            service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
+            ..Task::default()
+        };
+        let facts = TemplateContext::new(&task, "host1");
+        assert_eq!(facts.expand("{{.Node.Hostname}}-{{.Task.Slot}}").unwrap(), "host1-2");
+        assert_eq!(facts.expand("X={{.Task.Name}} {{.Service.Name}}").unwrap(), "X=web.2.t1 web");
+        assert_eq!(facts.expand("a\\tb").unwrap(), "a\\tb");
+        assert!(facts.expand("{{.Node").is_err());
+        let large = "{{range 100}}".to_owned() + &"a".repeat(5000) + "{{end}}";
+        assert!(facts.expand(&large).is_ok() && (0..200).any(|_| facts.expand(&large).is_err()));
+    }
+
+    #[test]
+    fn a_template_names_what_its_task_has_and_no_error_shows_it() {
+        let reference = |name: &str| BlobReference { target: name.to_owned(), ..BlobReference::default() };
+        let mut task = Task {
+            service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
+            ..Task::default()
+        };
+        task.spec.container.secrets = vec![reference("password")];
+        task.spec.container.configs = vec![reference("app")];
+        task.spec.container.env = vec!["WHO={{.Node.Hostname}}".to_owned()];
+        let facts = TemplateContext::new(&task, "host1");
+        let blob = |kind: BlobKind, text: &str, is_template| {
+            Arc::new(AssignedBlob {
+                kind: kind.into(),
+                name: "it".to_owned(),
+                data: text.as_bytes().to_vec().into(),
+                is_template,
+                ..AssignedBlob::default()
+            })
+        };
+        let app = |text: &str| {
+            let blobs = [blob(BlobKind::Secret, "hunter2", false), blob(BlobKind::Config, text, true)];
+            facts.render_secrets_and_configs(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
+        };
+        let text = r#"{{.Service.Name}}:{{secret "password"}}@{{env "WHO"}}{{env "NONE"}}"#;
+        assert_eq!(app(text).unwrap(), "web:hunter2@host1");
+        let error = app(r#"{{secret "other"}}"#).unwrap_err().to_string();
+        assert_eq!(error, "config it cannot be expanded: secret target other not found");
+        let error = app("{{range 100000}}{{end}}").unwrap_err().to_string();
+        assert_eq!(error, "config it cannot be expanded: it takes too much");
+        for hostile in [
+            r#"{{secret (secret "password")}}"#,
+            r#"{{secret "password" | printf "/etc/%s" | config}}"#,
+            r#"{{index (secret "password") "x"}}"#,
+            r#"{{(secret "password").Length}}"#,
+            r#"{{truncate "a" (secret "password")}}"#,
+        ] {
+            let error = app(hostile).unwrap_err().to_string();
+            assert!(!error.contains("hunter2"), "{hostile}: {error}");
+        }
+        let secret = [blob(BlobKind::Secret, "{{hunter2}}", true), blob(BlobKind::Config, "", false)];
+        let error = facts.render_secrets_and_configs(&task, &secret).remove(0).unwrap_err().to_string();
+        assert_eq!(error, "secret it cannot be expanded");
+    }
+}

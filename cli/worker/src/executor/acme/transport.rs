@@ -1,0 +1,242 @@
+//! The HTTP side of the ACME client: pacing, nonces, `Retry-After` and error responses.
+
+#![allow(clippy::disallowed_macros, reason = "the task-local value lives for one call, so it is not global state")]
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::error::Error as StdError;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http_body_util::{BodyExt, Limited};
+use hyper::header::{DATE, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use rustix::fs::{MemfdFlags, memfd_create};
+use skep_cluster::executor::{AcmeError, AcmeProblem, AcmeServer};
+use skep_http::ClientSettings;
+
+use super::{BAD_NONCE, convert_problem, lock};
+
+/// The largest response is a certificate chain, which goes into the store.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const AGENT: &str = concat!("skep/", env!("CARGO_PKG_VERSION"), " instant-acme");
+/// Let's Encrypt gives an address 20 nonces a second.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+const REPLAY_NONCE: &str = "replay-nonce";
+const NONCES_MAX: usize = 16;
+const NONCE_AGE_MAX: Duration = Duration::from_mins(1);
+
+tokio::task_local! {
+    static LAST_RETRY_AFTER: Cell<Option<Duration>>;
+}
+
+/// Runs requests, and also returns the last `Retry-After` of their responses, which instant-acme does not expose.
+pub(super) async fn with_retry_after<T>(requests: impl Future<Output = T>) -> (T, Option<Duration>) {
+    LAST_RETRY_AFTER.scope(Cell::new(None), async { (requests.await, LAST_RETRY_AFTER.with(Cell::get)) }).await
+}
+
+/// Spaces requests evenly. It holds the time of the next free turn.
+#[derive(Default)]
+pub(super) struct Pacer(Mutex<Option<Instant>>);
+
+impl Pacer {
+    /// Takes a turn, and returns the time until then.
+    fn reserve(&self, now: Instant) -> Duration {
+        let mut next = lock(&self.0);
+        let turn = next.map_or(now, |next| next.max(now));
+        *next = Some(turn + REQUEST_INTERVAL);
+        turn - now
+    }
+}
+
+/// Unused nonces, newest first. instant-acme would drop the last one of each call, and fetch another for the next.
+#[derive(Default)]
+struct Nonces(Mutex<VecDeque<(Instant, HeaderValue)>>);
+
+impl Nonces {
+    /// Removes a response's nonce, so that it is used only once.
+    fn collect(&self, headers: &mut HeaderMap, now: Instant) {
+        let Some(nonce) = headers.remove(REPLAY_NONCE) else { return };
+        let mut nonces = lock(&self.0);
+        nonces.push_front((now, nonce));
+        nonces.truncate(NONCES_MAX);
+    }
+
+    fn take(&self, now: Instant) -> Option<HeaderValue> {
+        lock(&self.0).pop_front().filter(|(received, _)| now - *received < NONCE_AGE_MAX).map(|(_, nonce)| nonce)
+    }
+}
+
+/// Sends instant-acme's requests. It reports error responses itself, because instant-acme drops their status and `Retry-After`.
+#[derive(Clone)]
+pub(super) struct Transport {
+    client: reqwest::Client,
+    pacer: Arc<Pacer>,
+    nonces: Arc<Nonces>,
+    /// The swarm's `--acme-ca`, which `client` reads by path at its first handshake.
+    _roots: Option<Arc<File>>,
+}
+
+impl Transport {
+    pub(super) fn new(server: &AcmeServer, mut settings: ClientSettings, pacer: Arc<Pacer>) -> Result<Self, AcmeError> {
+        // instant-acme panics on an invalid URL.
+        let directory = server.directory.parse::<Uri>().ok();
+        let authority = directory.as_ref().and_then(Uri::authority);
+        let authority = authority.ok_or_else(|| AcmeError::Protocol(format!("{} is not a URL", server.directory)))?;
+        let roots = (!server.ca_pem.is_empty()).then(|| memory_file(server.ca_pem.trim_start_matches('\u{feff}')));
+        let roots =
+            roots.transpose().map_err(|error| AcmeError::Unreachable(format!("cannot load --acme-ca: {error}")))?;
+        if let Some(file) = &roots {
+            settings.certificate_bundle = Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into());
+        }
+        let client = skep_http::http_client(authority.as_str(), &settings).map_err(AcmeError::Unreachable)?;
+        Ok(Self { client, pacer, nonces: Arc::default(), _roots: roots.map(Arc::new) })
+    }
+
+    async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
+        let (mut head, body) = request.into_parts();
+        let is_nonce_request = head.method == Method::HEAD;
+        if is_nonce_request && let Some(nonce) = self.nonces.take(Instant::now()) {
+            let (mut parts, ()) = Response::new(()).into_parts();
+            parts.headers.insert(REPLAY_NONCE, nonce);
+            return Ok(BytesResponse { parts, body: Box::new(Bytes::new()) });
+        }
+        tokio::time::sleep(self.pacer.reserve(Instant::now())).await;
+        let Ok(body) = body.collect().await;
+        head.headers.insert(USER_AGENT, HeaderValue::from_static(AGENT));
+        let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers);
+        let response = request.body(body.to_bytes()).send().await.map_err(|error| connection_error(&error))?;
+        let (mut parts, body) = Response::<reqwest::Body>::from(response).into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        let body = body.map_err(|error| AcmeError::Protocol(format!("cannot read the response: {error}")))?.to_bytes();
+        if !is_nonce_request {
+            self.nonces.collect(&mut parts.headers, Instant::now());
+        }
+        check_response(parts.status, &parts.headers, &body)?;
+        if let Some(delay) = retry_after(&parts.headers) {
+            // Only the calls about an order have the scope.
+            LAST_RETRY_AFTER.try_with(|last| last.set(Some(delay))).ok();
+        }
+        Ok(BytesResponse { parts, body: Box::new(body) })
+    }
+}
+
+impl HttpClient for Transport {
+    fn request(&self, request: Request<BodyWrapper<Bytes>>) -> BoxFuture<'static, Result<BytesResponse, Error>> {
+        let transport = self.clone();
+        Box::pin(async move { transport.send(request).await.map_err(|error| Error::Other(Box::new(error))) })
+    }
+}
+
+fn memory_file(text: &str) -> io::Result<File> {
+    let mut file = File::from(memfd_create("acme-ca", MemfdFlags::CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    Ok(file)
+}
+
+/// Passes the responses that instant-acme handles well: successes, and rejected nonces.
+fn check_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Result<(), AcmeError> {
+    if status.is_success() {
+        // instant-acme panics on an invalid `newNonce` URL, which serde would also take from an array, and on a time that overflows.
+        let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+        if json.is_array() || json["newNonce"].as_str().is_some_and(|url| url.parse::<Uri>().is_err()) {
+            return Err(AcmeError::Protocol("the directory has no valid newNonce URL".to_owned()));
+        }
+        if retry_after(headers).is_some_and(|delay| delay.as_secs() > u64::from(u32::MAX)) {
+            return Err(AcmeError::Protocol("Retry-After is out of range".to_owned()));
+        }
+        return Ok(());
+    }
+    let mut problem =
+        serde_json::from_slice::<Problem>(body).map(|problem| convert_problem(&problem)).unwrap_or_default();
+    if problem.kind == BAD_NONCE && status == StatusCode::BAD_REQUEST {
+        return Ok(());
+    }
+    if problem.detail.is_empty() {
+        problem.detail = format!("HTTP status {status}");
+    }
+    Err(AcmeError::Problem(AcmeProblem { status: status.as_u16(), retry_after: retry_after(headers), ..problem }))
+}
+
+/// A date counts from the response's `Date`, so the clocks need not agree.
+pub(in crate::executor) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    if let Ok(seconds) = value.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let parser = jiff::fmt::rfc2822::DateTimeParser::new();
+    let sent = parser.parse_timestamp(headers.get(DATE)?.as_bytes()).ok()?;
+    parser.parse_timestamp(value).ok()?.duration_since(sent).try_into().ok()
+}
+
+/// Classifies an error by its innermost cause.
+pub(in crate::executor) fn connection_error(error: &(dyn StdError + 'static)) -> AcmeError {
+    // The error inside an `io::Error` is not its `source`.
+    if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        return connection_error(inner);
+    }
+    match (error.downcast_ref::<rustls::Error>(), error.source()) {
+        (Some(rustls::Error::InvalidCertificate(_) | rustls::Error::General(_)), _) => {
+            AcmeError::Untrusted(error.to_string())
+        }
+        (_, Some(source)) => connection_error(source),
+        (_, None) => AcmeError::Unreachable(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::super::convert_error;
+    use super::*;
+
+    fn headers(retry_after: &'static str) -> HeaderMap {
+        let values = [(DATE, "Thu, 01 Jan 2026 00:00:00 GMT"), (RETRY_AFTER, retry_after)];
+        values.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value))).collect()
+    }
+
+    #[test]
+    fn an_error_response_keeps_its_status_and_retry_after() {
+        let body = br#"{"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many"}"#;
+        for value in ["120", "Thu, 01 Jan 2026 00:02:00 GMT"] {
+            let error = check_response(StatusCode::TOO_MANY_REQUESTS, &headers(value), body).unwrap_err();
+            let retry_after = Some(Duration::from_secs(120));
+            let expected =
+                AcmeProblem { kind: "rateLimited".into(), detail: "too many".into(), status: 429, retry_after };
+            assert_eq!(convert_error(Error::Other(Box::new(error))), AcmeError::Problem(expected));
+        }
+        let empty = check_response(StatusCode::NOT_FOUND, &HeaderMap::new(), b"");
+        assert!(matches!(empty, Err(AcmeError::Problem(AcmeProblem { status: 404, .. }))));
+    }
+
+    #[test]
+    fn input_that_would_panic_the_acme_library_is_an_error() {
+        for body in [r#"{"newNonce": "not a URL"}"#, r#"["not a URL", "", "", null, null, null, null]"#] {
+            assert!(check_response(StatusCode::OK, &HeaderMap::new(), body.as_bytes()).is_err());
+        }
+        assert!(check_response(StatusCode::OK, &headers("18446744073709551615"), b"{}").is_err());
+        let server = AcmeServer { directory: "not a URL".into(), ca_pem: String::new() };
+        assert!(Transport::new(&server, ClientSettings::default(), Arc::default()).is_err());
+    }
+
+    #[test]
+    fn requests_are_spaced_and_idle_time_earns_no_burst() {
+        let (pacer, start) = (Pacer::default(), Instant::now());
+        for now in [start, start + Duration::from_secs(10)] {
+            assert_eq!([now; 3].map(|now| pacer.reserve(now)), [0, 1, 2].map(|turn| REQUEST_INTERVAL * turn));
+        }
+    }
+
+    #[test]
+    fn an_unknown_issuer_is_reported_as_untrusted() {
+        let tls = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
+        assert!(matches!(connection_error(&io::Error::other(io::Error::other(tls))), AcmeError::Untrusted(_)));
+        assert!(matches!(connection_error(&io::Error::from(io::ErrorKind::TimedOut)), AcmeError::Unreachable(_)));
+    }
+}

@@ -1,0 +1,527 @@
+//! The controller for one task's container. Every call is idempotent, so a restarted agent resumes where the previous
+//! one stopped.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use futures::stream::BoxStream;
+use skep_base::host::hostname;
+use skep_cluster::executor::{ContainerObservation, Controller, ExecutorError, OpenedTunnel, TunnelOpenError};
+use skep_cluster::model::{
+    AssignedBlob, ContainerHealth, ContainerStatus, LogLine, LogOptions, PREDEFINED_NETWORKS, PortConfig, PublishMode,
+    Task, TaskCause, TaskReason, TunnelEnd, blob_references,
+};
+use skep_cluster::one_off::is_one_off;
+use skep_common::sockets;
+use skep_image::Reference;
+use skep_net::SandboxId;
+use skep_runtime::state::{ContainerState, HealthStatus, Status};
+use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
+
+use super::volumes::probe;
+use super::watch::{self, DirectoryWatch};
+use super::{
+    ExecutorState, from_net_error, from_runtime_error, hooks, logs, one_off, remove_container, run_on_blocking_pool,
+    run_on_own_thread, tunnel,
+};
+use crate::convert::task_to_container;
+use crate::convert::template::TemplateContext;
+use crate::ports::to_api_protocol;
+
+/// How often to poll a shim whose exit cannot be awaited: a killed shim writes nothing.
+const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a task waits in silence for its networks.
+const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The polling interval when the container cannot be watched.
+const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The handle of one task's container.
+pub(super) struct TaskController {
+    machine: Arc<ExecutorState>,
+    task: Arc<Task>,
+    /// Kept between waits, so that nothing that happens in between is missed.
+    watched: tokio::sync::Mutex<Option<Arc<DirectoryWatch>>>,
+    shim: Arc<Mutex<Shim>>,
+    /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
+    /// True once the container must not be created.
+    removed: Arc<Mutex<bool>>,
+    failure_cause: Arc<Mutex<Option<TaskCause>>>,
+}
+
+/// The process of the container's shim.
+#[derive(Clone, Copy, Default)]
+struct Shim {
+    /// The PID at the last observation.
+    seen: Option<i32>,
+    /// The PID whose exit was already reported, even if the container's state still names it.
+    ended: Option<i32>,
+}
+
+impl TaskController {
+    pub(super) fn new(machine: Arc<ExecutorState>, task: Arc<Task>) -> Self {
+        Self {
+            machine,
+            task,
+            watched: tokio::sync::Mutex::default(),
+            shim: Arc::default(),
+            removed: Arc::default(),
+            failure_cause: Arc::default(),
+        }
+    }
+
+    /// Returns a function that stores the cause for [`Controller::take_failure_cause`].
+    fn cause_setter(&self) -> impl Fn(TaskCause) + Send + Sync + use<> {
+        let stored = Arc::clone(&self.failure_cause);
+        move |cause| *stored.lock().unwrap_or_else(PoisonError::into_inner) = Some(cause)
+    }
+
+    /// Runs blocking work, passing it the runtime and the container's ID, if any.
+    async fn with_container<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError> + Send + 'static,
+    ) -> Result<T, ExecutorError> {
+        run_on_blocking_pool(self.bind_work_to_container(work)).await
+    }
+
+    /// Like `with_container`, but returns the closure for the caller to run on a blocking thread.
+    fn bind_work_to_container<T, W>(&self, work: W) -> impl FnOnce() -> Result<T, ExecutorError> + use<T, W>
+    where
+        W: FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError>,
+    {
+        let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
+        move || work(&machine, machine.find_task_container(&task)?)
+    }
+
+    /// The container's id, if there is one.
+    async fn container_id(&self) -> Result<Option<String>, ExecutorError> {
+        self.machine.looks.run_with_permit(self.bind_work_to_container(|_, id| Ok(id))).await
+    }
+
+    /// Whether this is a one-off task without a client. Its container must not run then.
+    fn lacks_client(&self) -> bool {
+        is_one_off(&self.task.service_annotations) && !self.machine.one_off_clients.is_attached(&self.task.id)
+    }
+
+    /// Returns when the shim may have ended.
+    async fn wait_for_shim_exit(&self) {
+        let shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
+        let Shim { seen, ended } = *shim();
+        match seen.filter(|_| seen != ended) {
+            Some(pid) if watch::wait_for_exit(pid).await.is_ok() => shim().ended = seen,
+            _ => tokio::time::sleep(SHIM_POLL_INTERVAL).await,
+        }
+    }
+
+    /// Runs the `pre_stop` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
+    /// grace period.
+    async fn run_pre_stop_if_running(&self) -> Result<Option<i64>, ExecutorError> {
+        let container = &self.task.spec.container;
+        if container.pre_stop.is_empty() {
+            return Ok(None);
+        }
+        let running = self.with_container(|machine, id| {
+            let runs = |id: &String| machine.runtime.record(id).is_ok_and(|(_, state)| state.status == Status::Running);
+            Ok(id.filter(runs))
+        });
+        match running.await? {
+            Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.machine, &id, container).await)),
+            None => Ok(None),
+        }
+    }
+
+    /// Waits for the task's networks, which are assigned with it. They appear shortly, or their failure is known, or
+    /// [`task_to_container::container_config`] reports the missing one.
+    async fn wait_for_networks(&self) -> Result<(), ExecutorError> {
+        let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
+        let wanted = || {
+            let ids = self.task.networks.iter().map(|network| &network.network_id);
+            ids.filter(|id| !PREDEFINED_NETWORKS.contains(&id.as_str()))
+        };
+        loop {
+            let reason = {
+                let known = self.machine.lock_networks();
+                if let Some(reason) = wanted().find_map(|id| known.refused.get(id)) {
+                    return Err(ExecutorError::Fatal(reason.clone()));
+                }
+                if wanted().all(|id| known.here.contains_key(id)) {
+                    return Ok(());
+                }
+                wanted().find_map(|id| known.failed.get(id)).or(known.error.as_ref()).cloned()
+            };
+            if tokio::time::Instant::now() >= deadline {
+                return reason.map_or(Ok(()), |reason| Err(ExecutorError::Fatal(reason)));
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+#[async_trait]
+impl Controller for TaskController {
+    async fn prepare(&self, registry_auth: &str) -> Result<(), ExecutorError> {
+        if self.container_id().await?.is_some() {
+            return Ok(());
+        }
+        let set_cause = self.cause_setter();
+        ensure_task_images(&self.machine, &self.task, registry_auth)
+            .await
+            .inspect_err(|_| set_cause(TaskReason::ImageUnavailable.into()))?;
+        self.wait_for_networks().await.inspect_err(|_| set_cause(TaskReason::NetworkUnavailable.into()))?;
+        let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
+        let create = move || {
+            let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
+            if *removed {
+                return Err(ExecutorError::Temporary(
+                    "cannot create the container: the task was removed from this node".to_owned(),
+                ));
+            }
+            machine.run_if_still_in_swarm(|| {
+                probe::check_task_data(&machine.runtime, &task, &set_cause)?;
+                if is_one_off(&task.service_annotations) {
+                    one_off::require_existing_volumes(&machine.runtime, &task)?;
+                }
+                let config = task_to_container::container_config(&task, &hostname(), |network| {
+                    machine.assigned_network(network)
+                })?;
+                let created = machine.runtime.create_for_start(&config).map_err(from_runtime_error)?;
+                tracing::debug!(container.id = %created.id, "created");
+                machine.set_task_container(&task, Some(created.id));
+                Ok(())
+            })
+        };
+        self.machine.starts.run_with_permit(create).await
+    }
+
+    async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
+        let wanted = task.clone();
+        self.with_container(move |machine, id| {
+            let Some(id) = id else { return Ok(()) };
+            let (record, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
+            if state.leased && !wanted.spec.single {
+                ignore_if_stopped(machine.runtime.lease(&id, None))?;
+            }
+            if let Some(limits) = task_to_container::compute_limits_update(&record.config.limits, &wanted.spec) {
+                machine.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
+            }
+            let ports = task_to_container::ingress_published_ports(&wanted);
+            let is_mesh = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
+            let leg = record.config.endpoints.iter().find(|leg| leg.overlay && is_mesh(&leg.network));
+            let route_ports = task_to_container::route_ports(&wanted);
+            if let Some(leg) = leg.filter(|leg| leg.route_ports != route_ports) {
+                machine.runtime.set_route_ports(&id, &leg.network, &route_ports).map_err(from_runtime_error)?;
+            }
+            match leg.filter(|leg| leg.published != ports) {
+                Some(leg) => machine.runtime.set_ingress_ports(&id, &leg.network, &ports).map_err(from_runtime_error),
+                None => Ok(()),
+            }
+        })
+        .await
+    }
+
+    async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
+        let begun = Instant::now();
+        let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
+        let (files, variables) = split_files_and_variables(&self.task, contents);
+        let contents = files.into_iter().chain(variables).collect::<Result<Vec<_>, _>>()?;
+        let task = Arc::clone(&self.task);
+        let set_cause = self.cause_setter();
+        let start = self.bind_work_to_container(move |machine, id| {
+            let id = id.ok_or_else(|| {
+                ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
+            })?;
+            let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
+            if state.status.is_active() || state.started_at.is_some() {
+                return Ok(());
+            }
+            // The container may have been created long ago, even before a reboot.
+            probe::check_task_data(&machine.runtime, &task, &set_cause)?;
+            // The machine may have been busy.
+            let lease_left = || lease.map(|lease| lease.saturating_sub(begun.elapsed()));
+            let options = StartOptions { contents: &contents, lease: lease_left() };
+            let started = machine.runtime.start_with(&id, options);
+            // The shim refuses to start a container whose lease has run out meanwhile.
+            if started.is_err() && lease_left() == Some(Duration::ZERO) {
+                set_cause(TaskReason::LeaseExpired.into());
+            }
+            for warning in started.map_err(from_runtime_error)? {
+                tracing::warn!(container.id = %id, warning);
+            }
+            tracing::debug!(container.id = %id, "started");
+            Ok(())
+        });
+        let start = self.machine.starts.run_with_permit(start);
+        match is_one_off(&self.task.service_annotations) {
+            true => self.machine.one_off_clients.start_for_client(&self.task.id, start).await,
+            false => start.await,
+        }
+    }
+
+    fn take_failure_cause(&self) -> Option<TaskCause> {
+        self.failure_cause.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    async fn post_start(&self) -> Result<(), ExecutorError> {
+        match self.container_id().await? {
+            Some(id) => hooks::run_post_start_hooks(&self.machine, &id, &self.task.spec.container).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn lease(&self, left: Duration) -> Result<(), ExecutorError> {
+        let begun = Instant::now();
+        self.with_container(move |machine, id| match id {
+            Some(id) => ignore_if_stopped(machine.runtime.lease(&id, Some(left.saturating_sub(begun.elapsed())))),
+            None => Ok(()),
+        })
+        .await
+    }
+
+    async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
+        // A file whose template is broken keeps what it has, and holds back no other: a password may have to change now.
+        let mut broken = None;
+        let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
+        let (files, _) = split_files_and_variables(&self.task, contents);
+        let contents: Vec<_> =
+            files.into_iter().map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
+        let references = blob_references(&self.task.spec.container).zip(blobs).filter(|((_, it), _)| !it.is_env);
+        // A signal that reloads the service would kill most other commands.
+        let reloads = !is_one_off(&self.task.service_annotations);
+        let signals: Vec<_> = references
+            .map(|((_, reference), new)| reference.reload_signal(new).filter(|_| reloads).map(str::to_owned))
+            .collect();
+        self.with_container(move |machine, id| {
+            let Some(id) = id else { return Ok(()) };
+            match machine.runtime.replace_files(&id, &contents, &signals) {
+                // It ended meanwhile.
+                Err(Error::NotRunning(_)) => Ok(()),
+                Err(error) if error.is_not_found() => Ok(()),
+                changed => broken.map_or_else(|| changed.map_err(from_runtime_error), Err),
+            }
+        })
+        .await
+    }
+
+    async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
+        let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
+        let look = self.bind_work_to_container(move |machine, id| {
+            let Some(id) = id else { return Ok(ContainerObservation::default()) };
+            let (record, state) = match machine.runtime.cached_container_record(&id) {
+                Ok(found) => found,
+                Err(error) if error.is_not_found() => return Ok(ContainerObservation::default()),
+                Err(error) => return Err(from_runtime_error(error)),
+            };
+            shim.lock().unwrap_or_else(PoisonError::into_inner).seen = state.shim.map(|shim| shim.pid);
+            let has_exited = state.started_at.is_some() && !state.status.is_active();
+            if has_exited && task.spec.data_mounts().next().is_some() {
+                record.mounts.iter().for_each(|mount| probe::record_files_after_exit(&machine.runtime, &mount.kind));
+            }
+            let has_health_check = record.resolved.health.is_some();
+            let hooks_left = hooks::is_post_start_pending(&machine.container_directory(&id), &task.spec.container);
+            let ports =
+                if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&machine.runtime, &id) };
+            let mut observed = to_container_observation(&id, &state, has_health_check, ports);
+            let denial = || machine.runtime.selinux_denials(&record).into_iter().next();
+            if has_exited && state.exit_code != 0 && !state.stopped_by_user {
+                observed.error = observed.error.or_else(denial);
+            } else if observed.healthy == Some(false) {
+                observed.health_output.extend(denial().map(|denial| format!(" ({denial})")));
+            }
+            Ok(ContainerObservation { hooks_left, ..observed })
+        });
+        let observed = self.machine.looks.run_with_permit(look).await?;
+        if observed.running && self.lacks_client() {
+            self.shutdown().await?;
+        }
+        Ok(observed)
+    }
+
+    async fn changed(&self) {
+        let mut watched = self.watched.lock().await;
+        if let Some(current) = watched.as_ref().map(Arc::clone) {
+            drop(watched);
+            let has_client = self.machine.one_off_clients.is_attached(&self.task.id);
+            // Cancel safe: all arms only wait.
+            return tokio::select! {
+                () = current.wait_for_change() => {}
+                () = self.wait_for_shim_exit() => {}
+                () = self.machine.one_off_clients.wait_until_attached_is(&self.task.id, false), if has_client => {}
+            };
+        }
+        // What happened before the first watch began is for the next look: this returns early.
+        if let Ok(Some(id)) = self.container_id().await
+            && let Ok(new) = self.machine.watcher.watch_directory(&self.machine.container_directory(&id))
+        {
+            *watched = Some(Arc::new(new));
+            return;
+        }
+        tokio::time::sleep(UNWATCHED_POLL_INTERVAL).await;
+    }
+
+    async fn connections(&self) -> Result<usize, ExecutorError> {
+        self.with_container(|machine, id| {
+            let Some(id) = id else { return Ok(0) };
+            let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
+            Ok(state.init.map_or(0, |init| sockets::inbound_connection_count(init.pid)))
+        })
+        .await
+    }
+
+    async fn close_ports(&self) -> Result<(), ExecutorError> {
+        self.with_container(|machine, id| {
+            let Some(id) = id else { return Ok(()) };
+            SandboxId::new(id).and_then(|id| machine.runtime.net().close_ports(&id)).map_err(from_net_error)
+        })
+        .await
+    }
+
+    async fn shutdown(&self) -> Result<(), ExecutorError> {
+        let timeout = self.run_pre_stop_if_running().await?;
+        let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
+        run_on_own_thread(move || {
+            let Some(id) = machine.find_task_container(&task)? else { return Ok(()) };
+            // The signal is the container's own, and so is the grace period, but for what hooks took of it.
+            match machine.runtime.stop(&id, &StopOptions { signal: None, timeout }) {
+                Ok(()) | Err(Error::NotRunning(_)) => Ok(()),
+                Err(error) if error.is_not_found() => Ok(()),
+                Err(error) => Err(from_runtime_error(error)),
+            }
+        })
+        .await
+    }
+
+    async fn remove(&self) -> Result<(), ExecutorError> {
+        let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
+        let remove = move || {
+            let mut removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
+            *removed = true;
+            if let Some(id) = machine.find_task_container(&task)? {
+                remove_container(&machine.runtime, &id)?;
+            }
+            machine.set_task_container(&task, None);
+            Ok(())
+        };
+        self.machine.removals.run_with_permit(remove).await
+    }
+
+    async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
+        if let TunnelEnd::Attach { stdin } = end
+            && self.lacks_client()
+            && let Ok(Some(container)) = self.container_id().await
+        {
+            return one_off::attach_and_start(&self.machine, &self.task.id, container, *stdin).await;
+        }
+        tunnel::open_container_tunnel(&self.machine, &self.task, end).await
+    }
+
+    fn logs(&self, options: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
+        logs::stream_task_logs(Arc::clone(&self.machine), Arc::clone(&self.task), options.clone())
+    }
+}
+
+/// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
+/// registry.
+pub(super) async fn ensure_task_images(
+    machine: &ExecutorState,
+    task: &Task,
+    registry_auth: &str,
+) -> Result<(), ExecutorError> {
+    let image = &task.spec.container.image;
+    machine.pulls.ensure_image(image, registry_auth).await?;
+    let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
+    for mounted in task_to_container::mounted_images(task, &hostname())? {
+        let is_there_too = registry(&mounted) == registry(image);
+        machine.pulls.ensure_image(&mounted, if is_there_too { registry_auth } else { "" }).await?;
+    }
+    Ok(())
+}
+
+/// Splits values that are in the order of [`blob_references`] into those of files and those of environment variables.
+pub(super) fn split_files_and_variables<T>(task: &Task, values: Vec<T>) -> (Vec<T>, Vec<T>) {
+    let mut references = blob_references(&task.spec.container);
+    values.into_iter().partition(|_| references.next().is_none_or(|(_, reference)| !reference.is_env))
+}
+
+/// A container that has ended needs no lease.
+fn ignore_if_stopped(told: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
+    match told {
+        Err(Error::NotRunning(_)) => Ok(()),
+        Err(error) if error.is_not_found() => Ok(()),
+        told => told.map_err(from_runtime_error),
+    }
+}
+
+/// The characters of a health check's output that a task's error includes.
+const HEALTH_OUTPUT_MAX: usize = 200;
+
+fn to_container_observation(
+    id: &str,
+    state: &ContainerState,
+    has_health_check: bool,
+    ports: Vec<PortConfig>,
+) -> ContainerObservation {
+    let healthy = state.health.as_ref().and_then(|health| match health.status {
+        HealthStatus::Starting => None,
+        HealthStatus::Healthy => Some(true),
+        HealthStatus::Unhealthy => Some(false),
+    });
+    let error = match (state.oom_killed, state.error.is_empty()) {
+        (true, _) => Some("out of memory".to_owned()),
+        (false, false) => Some(state.error.clone()),
+        // The agent that has stopped it for that may have ended before it.
+        (false, true) if state.stopped_by_user && healthy == Some(false) => Some("unhealthy container".to_owned()),
+        (false, true) => None,
+    };
+    let last_check = state.health.as_ref().and_then(|health| health.log.last()).filter(|check| check.exit_code != 0);
+    let words: Vec<&str> = last_check
+        .iter()
+        .flat_map(|check| check.output.split(char::is_control))
+        .flat_map(str::split_whitespace)
+        .collect();
+    ContainerObservation {
+        exists: true,
+        paused: state.status == Status::Paused,
+        health_output: skep_common::human::ellipsis(&words.join(" "), HEALTH_OUTPUT_MAX),
+        running: matches!(state.status, Status::Running | Status::Paused),
+        started: state.started_at.is_some(),
+        healthy,
+        has_health_check,
+        container: ContainerStatus {
+            container_id: id.to_owned(),
+            pid: state.init.map_or(0, |init| init.pid.into()),
+            exit_code: state.exit_code,
+            oom_killed: state.oom_killed,
+            health: to_container_health(healthy).into(),
+        },
+        ports,
+        error,
+        ..ContainerObservation::default()
+    }
+}
+
+fn to_container_health(healthy: Option<bool>) -> ContainerHealth {
+    match healthy {
+        None => ContainerHealth::Unknown,
+        Some(true) => ContainerHealth::Healthy,
+        Some(false) => ContainerHealth::Unhealthy,
+    }
+}
+
+/// The host-mode ports as they were bound.
+fn bound_host_ports(runtime: &Runtime, id: &str) -> Vec<PortConfig> {
+    let Ok(id) = SandboxId::new(id) else { return Vec::new() };
+    let sandbox = runtime.net().sandbox(&id).ok().flatten();
+    let bound = sandbox.map(|sandbox| sandbox.ports).unwrap_or_default();
+    bound
+        .iter()
+        .map(|port| PortConfig {
+            protocol: to_api_protocol(port.protocol),
+            target_port: port.container_port.into(),
+            published_port: port.host_port.into(),
+            publish_mode: PublishMode::Host,
+            ..PortConfig::default()
+        })
+        .collect()
+}

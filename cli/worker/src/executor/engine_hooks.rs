@@ -1,0 +1,28 @@
+//! The trait through which the executor calls the engine, on which this crate cannot depend.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use skep_base::error::Result;
+use skep_cluster::executor::NodeNetwork;
+use skep_cluster::model::Resources;
+use skep_net::Finding;
+
+use crate::images::ServiceImages;
+
+/// The parts of an agent's work that belong to the engine, because its commands use the same code and files.
+#[async_trait]
+pub trait EngineHooks: Send + Sync {
+    /// The engine labels and the generic resources that this node advertises. Blocks.
+    fn advertised(&self) -> Result<(BTreeMap<String, String>, Resources)>;
+
+    /// Passes the node's network tables to the monitor of the host's firewall; `None` when the node leaves its swarm.
+    fn update_firewall(&self, network: Option<&NodeNetwork>);
+
+    /// The problems of this agent and of the host's firewall. Blocks.
+    fn diagnose(&self) -> Vec<Finding>;
+
+    /// Executes a manager's maintenance request, such as a prune. `service_images` asks the leader which images to keep.
+    async fn maintain(&self, request: &[u8], service_images: BoxFuture<'_, Result<ServiceImages>>) -> Result<Vec<u8>>;
+}

@@ -1,0 +1,255 @@
+//! Removes least recently used images when the image store's file system is nearly full.
+//!
+//! An image goes only after its registry has confirmed all its names, and then the leader that no service needs it. A copy on
+//! another node never counts, so nodes that collect at the same time need no coordination. Nothing here needs free disk space.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use skep_base::blocking::run_blocking;
+use skep_base::error::{Error, Result, chain_of};
+use skep_base::image_events::log_removal_events;
+use skep_common::ErrorKind;
+use skep_image::{Credentials, Digest, Image, ImageId, Reference, Removed, resolve_digest};
+use skep_runtime::{Runtime, Subject};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::images::ImageSharing;
+use super::pulls::Registries;
+use crate::images::ImageGcPolicy;
+use crate::images::image_gc::{Candidate, choose_candidates, used_percent};
+
+/// How often the file system's usage is read.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The extra pause after a collection that could not free enough.
+const EXHAUSTED_PAUSE: Duration = Duration::from_secs(50);
+/// The minimum interval between warnings that the disk stays full.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+/// How long a registry may take to answer.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a registry is not asked again about an image that it has denied, because registries limit requests.
+const DENIAL_TTL: Duration = Duration::from_secs(6 * 3600);
+
+/// This node's image garbage collector. It does nothing until [`Self::run`].
+pub(crate) struct ImageCollector {
+    runtime: Runtime,
+    sharing: ImageSharing,
+    registries: Arc<Registries>,
+    policy: OnceLock<ImageGcPolicy>,
+    /// By repository name.
+    repositories: Mutex<BTreeMap<String, RepositoryState>>,
+    /// Held during a collection.
+    collecting: tokio::sync::Mutex<()>,
+    removal_count: AtomicU64,
+}
+
+#[derive(Default)]
+struct RepositoryState {
+    /// The `X-Registry-Auth` header of the latest task that had one: a worker often has no credentials of its own.
+    registry_auth: String,
+    /// The images that the repository did not confirm with these credentials, and when.
+    denied: BTreeMap<ImageId, Instant>,
+}
+
+impl ImageCollector {
+    pub(super) fn new(runtime: Runtime, sharing: ImageSharing, registries: Arc<Registries>) -> Self {
+        let (policy, repositories, collecting, removal_count) = Default::default();
+        Self { runtime, sharing, registries, policy, repositories, collecting, removal_count }
+    }
+
+    /// Collects whenever the usage is above the high watermark. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, policy: ImageGcPolicy) {
+        let policy = *self.policy.get_or_init(|| policy);
+        let mut last_warning: Option<Instant> = None;
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let (reason, pause) = match self.relieve_pressure(policy).await {
+                Ok(percent) if percent <= policy.high_percent => continue,
+                Ok(percent) => {
+                    let reason = format!(
+                        "the disk is {percent}% full, and the remaining images are in use, recent, or not confirmed by a \
+                         registry; see `skep system df`"
+                    );
+                    (reason, EXHAUSTED_PAUSE)
+                }
+                Err(error) if error.kind() == ErrorKind::NotInSwarm => continue,
+                Err(error) => (chain_of(&error), Duration::ZERO),
+            };
+            if last_warning.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+                last_warning = Some(Instant::now());
+                tracing::warn!(reason, "image garbage collection cannot free enough disk space");
+                let runtime = self.runtime.clone();
+                let attributes = BTreeMap::from([("error".to_owned(), reason)]);
+                let record = move || runtime.journal().record(Subject::Image, "disk_pressure", "", attributes);
+                skep_common::blocking::spawn_blocking(record).await.ok();
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns the usage afterwards.
+    async fn relieve_pressure(&self, policy: ImageGcPolicy) -> Result<u8> {
+        match self.read_used_percent().await? {
+            percent if percent <= policy.high_percent => Ok(percent),
+            _ => self.collect(policy).await,
+        }
+    }
+
+    /// The collections to try in turn for a pull that ran out of space. A large image may not fit even at the low watermark.
+    pub(super) fn policies_for_failed_pull(&self) -> Vec<ImageGcPolicy> {
+        self.policy.get().map(|policy| vec![*policy, ImageGcPolicy { low_percent: 0, ..*policy }]).unwrap_or_default()
+    }
+
+    /// How many images were removed since the agent started.
+    pub(super) fn removal_count(&self) -> u64 {
+        self.removal_count.load(Ordering::Relaxed)
+    }
+
+    /// Keeps a task's credentials in memory, to ask their repository about its other images.
+    pub(super) fn remember_credentials(&self, reference: &Reference, registry_auth: &str) {
+        if registry_auth.is_empty() || self.policy.get().is_none() {
+            return;
+        }
+        self.with_repository(reference, |state| {
+            if state.registry_auth != registry_auth {
+                *state = RepositoryState { registry_auth: registry_auth.to_owned(), denied: BTreeMap::new() };
+            }
+        });
+    }
+
+    /// Removes images until the usage is at the low watermark or no more may go. Returns the usage afterwards.
+    pub(super) async fn collect(&self, policy: ImageGcPolicy) -> Result<u8> {
+        let _collecting = self.collecting.lock().await;
+        let mut unreachable = BTreeSet::new();
+        for candidate in self.list_candidates(policy.min_age).await? {
+            // Measured each time, because images share layers.
+            let percent = self.read_used_percent().await?;
+            if percent <= policy.low_percent {
+                break;
+            }
+            // The leader is asked again, as a service may have been created while the registry was answering.
+            if self.is_retrievable(&candidate.image, &mut unreachable).await
+                && !self.sharing.fetch_service_images().await?.contains(&candidate.image)
+            {
+                let runtime = self.runtime.clone();
+                let is_removed = run_blocking(move || remove_image(&runtime, &candidate, percent)).await?;
+                self.removal_count.fetch_add(is_removed.into(), Ordering::Relaxed);
+            }
+        }
+        self.read_used_percent().await
+    }
+
+    /// The larger of the used shares of bytes and of inodes.
+    async fn read_used_percent(&self) -> Result<u8> {
+        let path = self.runtime.images().directory().to_owned();
+        run_blocking(move || {
+            let disk = rustix::fs::statvfs(&path).map_err(|errno| Error::file("measure", &path)(errno.into()))?;
+            let bytes = used_percent(disk.f_blocks, disk.f_bfree, disk.f_bavail);
+            Ok(bytes.max(used_percent(disk.f_files, disk.f_ffree, disk.f_ffree)))
+        })
+        .await
+    }
+
+    async fn list_candidates(&self, min_age: Duration) -> Result<Vec<Candidate>> {
+        let (runtime, services) = (self.runtime.clone(), self.sharing.fetch_service_images().await?);
+        run_blocking(move || {
+            let store = runtime.images();
+            let candidate = |image: Image| Some(Candidate { last_used: store.last_used_at(&image.id)?, image });
+            let images = store.list()?.into_iter().filter_map(candidate).collect();
+            let mut in_containers = BTreeSet::new();
+            for container in runtime.list(true)? {
+                in_containers.insert(container.image_id);
+                in_containers.extend(container.mounts.into_iter().filter_map(|mount| match mount.kind {
+                    skep_runtime::config::MountType::Image { id, .. } => Some(id),
+                    _ => None,
+                }));
+            }
+            Ok(choose_candidates(images, &in_containers, &services, min_age, Timestamp::now()))
+        })
+        .await
+    }
+
+    /// Whether each name of the image would pull it again. Registries that fail are added to `unreachable`, and skipped.
+    async fn is_retrievable(&self, image: &Image, unreachable: &mut BTreeSet<String>) -> bool {
+        let mut names = [image.references.as_slice(), &image.repo_digests].concat();
+        // A registry may keep an index and delete the manifests in it.
+        names
+            .extend(image.repo_digests.first().zip(image.manifest).map(|(name, digest)| name.with_digest_only(digest)));
+        if names.iter().any(|name| unreachable.contains(name.domain()) || self.was_denied(name, &image.id)) {
+            return false;
+        }
+        let mut confirmed = BTreeSet::new();
+        for name in &names {
+            if confirmed.contains(name) {
+                continue;
+            }
+            let error = match self.resolve_at_registry(name).await {
+                Ok(digest) if names.contains(&name.with_digest_only(digest)) => {
+                    confirmed.insert(name.with_digest_only(digest));
+                    continue;
+                }
+                Ok(_) => Error::conflict("the tag names another image there"),
+                Err(error) => error,
+            };
+            if error.is_retryable() {
+                unreachable.insert(name.domain().to_owned());
+            } else {
+                self.with_repository(name, |state| state.denied.insert(image.id, Instant::now()));
+            }
+            let (image, reason) = (name.familiar_reference(), chain_of(&error));
+            tracing::info!(image, reason, "keeping an unused image that its registry does not confirm");
+            return false;
+        }
+        true
+    }
+
+    async fn resolve_at_registry(&self, name: &Reference) -> Result<Digest> {
+        let mut options = (self.registries)()?;
+        let registry_auth = self.with_repository(name, |state| state.registry_auth.clone());
+        // A malformed header has failed its task already.
+        options.credentials = Credentials::from_registry_auth_header(&registry_auth).ok().flatten();
+        let resolving = async {
+            let resolved = resolve_digest(name, &options).await;
+            // A task's credentials may have expired, while the node's own work.
+            match resolved {
+                Err(error) if !error.is_retryable() && options.credentials.is_some() => {
+                    options.credentials = None;
+                    resolve_digest(name, &options).await
+                }
+                resolved => resolved,
+            }
+        };
+        let resolved = timeout(REGISTRY_TIMEOUT, resolving).await;
+        Ok(resolved.map_err(|_| Error::new(ErrorKind::Unavailable, "the registry did not answer in time"))??.digest)
+    }
+
+    fn was_denied(&self, name: &Reference, id: &ImageId) -> bool {
+        self.with_repository(name, |state| {
+            state.denied.retain(|_, time| time.elapsed() < DENIAL_TTL);
+            state.denied.contains_key(id)
+        })
+    }
+
+    fn with_repository<T>(&self, name: &Reference, access: impl FnOnce(&mut RepositoryState) -> T) -> T {
+        access(self.repositories.lock().unwrap_or_else(PoisonError::into_inner).entry(name.name()).or_default())
+    }
+}
+
+/// Removes an image and reports that. Returns false if it has come into use since it was chosen.
+fn remove_image(runtime: &Runtime, Candidate { image, last_used }: &Candidate, disk_percent: u8) -> Result<bool> {
+    let id = image.id.to_string();
+    let removed = runtime.images().remove_if_unchanged(image, *last_used, &|id| runtime.image_users(id))?;
+    if !removed.contains(&Removed::Deleted(id.clone())) {
+        return Ok(false);
+    }
+    let name = image.references.first().or(image.repo_digests.first());
+    let name = name.map(Reference::familiar_reference).unwrap_or_default();
+    tracing::info!(image = name, %last_used, disk_percent, "removed an unused image to free disk space");
+    log_removal_events(runtime, std::slice::from_ref(image), &removed);
+    let attributes = BTreeMap::from([("diskPercent".to_owned(), disk_percent.to_string())]);
+    runtime.journal().record_image_event("evict", &id, &name, &attributes);
+    Ok(true)
+}

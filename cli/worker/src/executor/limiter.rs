@@ -1,0 +1,61 @@
+//! A concurrency limiter for blocking task operations. Tasks arrive by the dozen; with a thread each, they would
+//! contend for CPUs and locks, and the first would start no sooner than the last.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use skep_cluster::executor::ExecutorError;
+use tokio::sync::Semaphore;
+
+use super::run_on_blocking_pool;
+
+/// Work that takes longer is waiting for something other than a CPU, such as a volume's server, and releases its
+/// permit.
+const MAX_PERMIT_HOLD: Duration = Duration::from_millis(500);
+
+/// Runs a limited number of operations at a time, in FIFO order.
+pub(super) struct Limiter(Semaphore);
+
+impl Limiter {
+    pub(super) fn new(at_a_time: usize) -> Self {
+        Self(Semaphore::new(at_a_time))
+    }
+
+    /// Like [`run_on_blocking_pool`], once a permit is available.
+    pub(super) async fn run_with_permit<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
+    ) -> Result<T, ExecutorError> {
+        // The semaphore is never closed.
+        let place = self.0.acquire().await.ok();
+        let mut work = pin!(run_on_blocking_pool(work));
+        let in_time = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
+        drop(place);
+        match in_time {
+            Ok(done) => done,
+            Err(_) => work.await,
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_waits_for_another_but_not_for_one_that_hangs() {
+        let (turns, (release, released)) = (Limiter::new(1), channel());
+        let mut hanging = pin!(turns.run_with_permit(move || Ok(released.recv().is_ok())));
+        assert!(hanging.as_mut().now_or_never().is_none());
+        assert_eq!(turns.0.available_permits(), 0);
+        let next = turns.run_with_permit(move || Ok(release.send(()).is_ok()));
+        let (hanging, next) = tokio::join!(hanging, next);
+        assert!(hanging.unwrap() && next.unwrap());
+        assert_eq!(turns.0.available_permits(), 1);
+    }
+}

@@ -1,0 +1,666 @@
+//! The swarm agent's executor for this host: implements `cluster`'s [`Executor`] on top of `runtime`, `net` and
+//! `image`.
+//!
+//! All host operations block and run on tokio's blocking threads. Nothing here forks: containers are started by
+//! re-executing this binary as their shim, as `skep start` does, so they outlive the agent.
+
+mod acme;
+mod controller;
+mod dns;
+mod engine_hooks;
+mod health;
+mod hooks;
+mod image_gc;
+mod images;
+mod limiter;
+mod listeners;
+mod log_search;
+#[cfg(test)]
+mod log_tests;
+mod logs;
+mod network;
+mod one_off;
+#[cfg(test)]
+mod pull_tests;
+mod pulls;
+mod tunnel;
+pub(crate) mod upgrade;
+mod volumes;
+mod watch;
+mod webhook;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Instant;
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use skep_base::error::{Error, chain_of};
+use skep_base::host::{hostname, load_balancer, memory_bytes};
+use skep_cluster::executor::{
+    AcmeClient, Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NetworkConfigResult, NodeNetwork,
+    Upgrader, Usage,
+};
+use skep_cluster::model::{
+    AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId, VXLAN_OPTION,
+};
+use skep_common::blocking::run_blocking;
+use skep_common::limits::NANO_CPUS_PER_CPU;
+use skep_common::parallel;
+use skep_common::procfs::{self, processor_count};
+use skep_http::ClientSettings;
+use skep_net::{Finding, HeldPorts, NodeIntent};
+use skep_runtime::config::TASK_LABEL;
+use skep_runtime::kernel::cgroup;
+use skep_runtime::{RemoveOptions, Runtime, UsageSample};
+use tokio::sync::Notify;
+
+pub use self::engine_hooks::EngineHooks;
+use self::limiter::Limiter;
+pub use self::pulls::{PullMetrics, Registries};
+use crate::VERSION;
+use crate::convert::task_to_container::AssignedNetworkInfo;
+use crate::images::ImageGcPolicy;
+use crate::proxy::Supervisor;
+
+/// The maximum number of named devices reported for a host, since every manager stores them. No real host has that
+/// many.
+const DEVICES_MAX: usize = 1000;
+
+/// Maximum number of concurrent container removals.
+const MAX_CONCURRENT_REMOVALS: usize = 16;
+
+/// Concurrent container creations and starts per CPU; they also wait for the disk and the kernel.
+const STARTS_PER_CPU: usize = 4;
+
+/// Concurrent container observations.
+const MAX_CONCURRENT_OBSERVES: usize = 4;
+
+/// How many failures of networks that are no longer assigned are remembered.
+const MAX_REMEMBERED_FAILURES: usize = 32;
+
+/// The executor for this host.
+pub struct NodeExecutor {
+    machine: Arc<ExecutorState>,
+    upgrader: Option<Arc<dyn Upgrader>>,
+    engine: Option<Arc<dyn EngineHooks>>,
+    volumes: Arc<volumes::NodeVolumes>,
+    health: tokio::sync::Mutex<health::HealthSampler>,
+    acme: Arc<dyn AcmeClient>,
+    dns: Arc<dns::Client>,
+    webhooks: Arc<webhook::Sender>,
+}
+
+/// What all controllers share.
+struct ExecutorState {
+    runtime: Runtime,
+    /// Container IDs by task, loaded on first use. Only the executor creates task containers.
+    containers: Mutex<Option<HashMap<TaskId, String>>>,
+    /// The networks assigned to this node.
+    networks: Mutex<Networks>,
+    /// The endpoints and services on those networks.
+    residents: Mutex<network::EndpointCache>,
+    /// The ports of the routing mesh.
+    ports: Mutex<HeldPorts>,
+    /// The HTTP proxy.
+    proxy: Arc<Supervisor>,
+    /// Notified when standalone containers, and so their ports, are added or removed.
+    stirred: Arc<Notify>,
+    /// Wakes tasks that wait for container changes.
+    watcher: watch::Watcher,
+    /// Limits concurrent creations and starts.
+    starts: Limiter,
+    /// Limits concurrent removals.
+    removals: Limiter,
+    one_off_clients: one_off::OneOffClients,
+    /// Limits concurrent observations.
+    looks: Limiter,
+    /// Pulls the tasks' images.
+    pulls: pulls::Pulls,
+    /// Whether the checksum probe to other nodes has been run.
+    tried: Arc<AtomicBool>,
+    /// The node has left the swarm.
+    left: RwLock<bool>,
+}
+
+/// The networks assigned to this node, by id.
+#[derive(Debug, Default)]
+struct Networks {
+    /// Networks that are set up on this node.
+    here: HashMap<NetworkId, AssignedNetworkInfo>,
+    /// Networks that failed permanently, with the reason.
+    refused: HashMap<NetworkId, String>,
+    /// Networks whose last setup attempt failed, with the reason.
+    failed: HashMap<NetworkId, String>,
+    /// Networks that are set up but lack a service or endpoint, with the reason.
+    incomplete: HashMap<NetworkId, String>,
+    /// Networks that failed when they were last assigned, with the reason. The failure ends their tasks, and so the
+    /// assignment, before the managers get the report.
+    lacked: Vec<(NetworkId, String)>,
+    /// Why the last attempt to set up the data plane failed as a whole.
+    error: Option<String>,
+    /// VXLAN IDs that were already in use at the last attempt.
+    clashing: BTreeSet<u32>,
+    /// VXLAN IDs that were reported to the managers as taken.
+    taken: BTreeSet<u32>,
+    /// The intent for which the routing mesh's ports were last reserved.
+    settled: Option<NodeIntent>,
+    /// Published ports that are left to host processes.
+    listened: BTreeSet<listeners::Port>,
+    /// Published ports that are left to standalone containers.
+    displaced: BTreeSet<listeners::Port>,
+    /// The ports of standalone containers, as last reported to the managers.
+    of_singles: BTreeSet<listeners::Port>,
+    /// When the containers' namespaces were last checked.
+    looked: Option<Instant>,
+}
+
+impl Networks {
+    /// The VXLAN IDs that are unavailable on this node. Once reported, an ID stays listed, or the managers would
+    /// allocate it again.
+    fn taken_vnis(&mut self) -> Vec<u32> {
+        self.taken.extend(&self.clashing);
+        self.taken.iter().copied().collect()
+    }
+
+    /// Findings for assigned networks that are failed or incomplete. A kernel check cannot detect what was left out of
+    /// the plan.
+    fn diagnose_failed_networks(&self) -> Vec<Finding> {
+        let lacking: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
+        let finding = |(id, reason)| {
+            Finding::new(
+                format!("network {id} is not set up as the swarm specifies: {reason}"),
+                format!("change or remove the cause named above; `skep network inspect {id}` lists the affected nodes"),
+            )
+        };
+        lacking.into_iter().map(finding).collect()
+    }
+
+    /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
+    /// will resolve it.
+    fn join_errors_by_network(&self, wanted: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
+        let outcome = |network: &AssignedNetwork| {
+            let mends = self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
+            let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
+            (network.id.to_string(), reason.filter(|_| !mends).cloned())
+        };
+        wanted.iter().map(outcome).collect()
+    }
+
+    /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
+    /// already set up remain.
+    fn record_network_failures(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
+        if let Some(reason) = &error {
+            let missing = wanted.iter().filter(|network| !self.here.contains_key(&network.id));
+            self.failed.extend(missing.map(|network| (network.id.clone(), reason.clone())));
+        }
+        self.error = error;
+        let lacking: Vec<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
+        let is_decided =
+            |id: &NetworkId| wanted.iter().any(|network| network.id == *id) || lacking.iter().any(|(of, _)| *of == id);
+        self.lacked.retain(|(id, _)| !is_decided(id));
+        // Bounded, because the node is not told when the swarm removes a network.
+        self.lacked.drain(..self.lacked.len().saturating_sub(MAX_REMEMBERED_FAILURES));
+        self.lacked.extend(lacking.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
+    }
+}
+
+impl NodeExecutor {
+    /// Creates the executor. `registries` supplies the registry settings for each pull.
+    ///
+    /// # Errors
+    /// When the kernel has no inotify instance left.
+    pub fn new(runtime: Runtime, registries: Registries) -> std::io::Result<Self> {
+        let watcher = watch::Watcher::new()?;
+        let certificate_bundle = registries().map(|it| it.settings.certificate_bundle).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the registry settings; ACME and forward-auth ignore SSL_CERT_FILE");
+            None
+        });
+        let proxy = Supervisor::new(runtime.clone(), certificate_bundle.clone());
+        let pulls = pulls::Pulls::new(runtime.clone(), registries);
+        let machine = ExecutorState {
+            runtime,
+            containers: Mutex::default(),
+            networks: Mutex::default(),
+            residents: Mutex::default(),
+            ports: Mutex::default(),
+            proxy,
+            stirred: Arc::default(),
+            watcher,
+            starts: Limiter::new(STARTS_PER_CPU * processor_count()),
+            removals: Limiter::new(MAX_CONCURRENT_REMOVALS),
+            one_off_clients: one_off::OneOffClients::default(),
+            looks: Limiter::new(MAX_CONCURRENT_OBSERVES),
+            pulls,
+            tried: Arc::default(),
+            left: RwLock::default(),
+        };
+        let machine = Arc::new(machine);
+        let http = ClientSettings::new(certificate_bundle);
+        Ok(Self {
+            volumes: Arc::new(volumes::NodeVolumes::new(Arc::clone(&machine))),
+            machine,
+            health: tokio::sync::Mutex::default(),
+            upgrader: None,
+            engine: None,
+            dns: Arc::new(dns::Client::new(http.clone())),
+            webhooks: Arc::new(webhook::Sender::new(http.clone())),
+            acme: acme::client(http),
+        })
+    }
+
+    /// Lets managers upgrade the agent's binary.
+    pub fn with_upgrader(self, upgrader: Option<Arc<dyn Upgrader>>) -> Self {
+        Self { upgrader, ..self }
+    }
+
+    /// Connects the engine. Without it, the node advertises no labels, opens no firewall ports and refuses maintenance.
+    pub fn with_engine(self, engine: Arc<dyn EngineHooks>) -> Self {
+        Self { engine: Some(engine), ..self }
+    }
+
+    /// Removes unused images whenever the disk is nearly full. The future never completes.
+    pub fn collect_images(&self, policy: ImageGcPolicy) -> BoxFuture<'static, ()> {
+        Box::pin(Arc::clone(&self.machine.pulls.collector).run(policy))
+    }
+
+    /// To be notified when standalone containers are added or removed.
+    pub fn container_change_notifier(&self) -> Arc<Notify> {
+        Arc::clone(&self.machine.stirred)
+    }
+
+    /// The supervisor of the HTTP proxy.
+    pub fn proxy(&self) -> Arc<Supervisor> {
+        Arc::clone(&self.machine.proxy)
+    }
+
+    /// The pull metrics, which keep updating.
+    pub fn pull_metrics(&self) -> PullMetrics {
+        self.machine.pulls.metrics()
+    }
+}
+
+impl ExecutorState {
+    fn lock_networks(&self) -> MutexGuard<'_, Networks> {
+        self.networks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Where a container's own files are.
+    fn container_directory(&self, id: &str) -> PathBuf {
+        self.runtime.roots().root.join("containers").join(id)
+    }
+
+    fn lock_endpoint_cache(&self) -> MutexGuard<'_, network::EndpointCache> {
+        self.residents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_mesh_ports(&self) -> MutexGuard<'_, HeldPorts> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Probes in the background that datagrams reach other nodes through the tunnels. Once a node has answered, the
+    /// probe is not repeated until the agent restarts.
+    fn spawn_checksum_probe(&self) {
+        if self.tried.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (net, tried) = (self.runtime.net().clone(), Arc::clone(&self.tried));
+        let work = move || {
+            let has_answer =
+                net.probe_and_fix_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
+            tried.store(has_answer.unwrap_or(false), Ordering::Relaxed);
+        };
+        if std::thread::Builder::new().name("checksums".to_owned()).spawn(work).is_err() {
+            self.tried.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn assigned_network(&self, network: &str) -> Option<AssignedNetworkInfo> {
+        self.lock_networks().here.get(network).cloned()
+    }
+
+    /// Runs `work` that creates swarm resources, unless the node has left. Started work continues even if its future is
+    /// dropped; `leave` waits for it, and nothing starts afterwards.
+    fn run_if_still_in_swarm<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
+        let left = self.left.read().unwrap_or_else(PoisonError::into_inner);
+        match *left {
+            true => Err(ExecutorError::Fatal("this node has left the swarm".to_owned())),
+            false => work(),
+        }
+    }
+
+    /// The containers of tasks.
+    fn lock_task_containers(&self) -> Result<MutexGuard<'_, Option<HashMap<TaskId, String>>>, ExecutorError> {
+        let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
+        if containers.is_none() {
+            // Found by label, since containers can be renamed.
+            let found = self.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            *containers = Some(found.into_iter().map(|(task, id)| (task.into(), id)).collect());
+        }
+        Ok(containers)
+    }
+
+    /// The container of a task, if there is one.
+    fn find_task_container(&self, task: &Task) -> Result<Option<String>, ExecutorError> {
+        let containers = self.lock_task_containers()?;
+        let Some(id) = containers.as_ref().and_then(|known| known.get(&task.id)) else { return Ok(None) };
+        match self.runtime.resolve(id) {
+            Ok(id) => Ok(Some(id)),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(from_runtime_error(error)),
+        }
+    }
+
+    /// Notes which container a task has now.
+    fn set_task_container(&self, task: &Task, id: Option<String>) {
+        let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(known) = containers.as_mut() else { return };
+        match id {
+            Some(id) => known.insert(task.id.clone(), id),
+            None => known.remove(&task.id),
+        };
+    }
+}
+
+fn from_runtime_error(error: skep_runtime::Error) -> ExecutorError {
+    match error.is_retryable() {
+        true => ExecutorError::Temporary(chain_of(&error)),
+        false => ExecutorError::Fatal(chain_of(&error)),
+    }
+}
+
+fn from_engine_error(error: Error) -> ExecutorError {
+    match error.is_retryable() {
+        true => ExecutorError::Temporary(chain_of(&error)),
+        false => ExecutorError::Fatal(chain_of(&error)),
+    }
+}
+
+fn from_net_error(error: skep_net::Error) -> ExecutorError {
+    match error.is_retryable() {
+        true => ExecutorError::Temporary(chain_of(&error)),
+        false => ExecutorError::Fatal(chain_of(&error)),
+    }
+}
+
+/// Runs short blocking work on the blocking pool, in the caller's span, so that its log lines name the task.
+async fn run_on_blocking_pool<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
+) -> Result<T, ExecutorError> {
+    run_blocking(work).await.map_err(|_| interrupted_error())?
+}
+
+fn interrupted_error() -> ExecutorError {
+    ExecutorError::Temporary("a background operation on this node panicked or was cancelled".to_owned())
+}
+
+/// Like [`run_on_blocking_pool`], on a dedicated thread, for work that can take as long as a container likes. That is cheaper than
+/// occupying the runtime's limited pool.
+async fn run_on_own_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
+) -> Result<T, ExecutorError> {
+    let span = tracing::Span::current();
+    let (done, outcome) = tokio::sync::oneshot::channel();
+    let begun = std::thread::Builder::new().name("waiting".to_owned()).spawn(move || done.send(span.in_scope(work)));
+    begun.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
+    outcome.await.map_err(|_| interrupted_error())?
+}
+
+#[async_trait]
+impl Executor for NodeExecutor {
+    async fn describe(&self, data_path_addr: &str) -> Result<NodeDescription, ExecutorError> {
+        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
+        let data_path = data_path_addr.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
+        run_on_blocking_pool(move || {
+            let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
+            // If it cannot be read, the managers keep the previous description.
+            let advertised = engine.map(|engine| engine.advertised()).transpose().map_err(from_engine_error)?;
+            let (engine_labels, generic_resources) = advertised.unwrap_or_default();
+            let around = machine.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
+            Ok(NodeDescription {
+                hostname: hostname(),
+                platform: Some(Platform { architecture: std::env::consts::ARCH.to_owned(), os: "linux".to_owned() }),
+                resources: Some(Resources {
+                    nano_cpus: cpus.saturating_mul(NANO_CPUS_PER_CPU),
+                    memory_bytes: i64::try_from(memory_bytes()).unwrap_or(i64::MAX),
+                    ..generic_resources
+                }),
+                engine_version: VERSION.to_owned(),
+                engine_labels,
+                load_balancer: load_balancer(machine.runtime.net()).to_owned(),
+                devices: machine.runtime.devices().names().take(DEVICES_MAX).map(str::to_owned).collect(),
+                keeps_source: true,
+                underlay_mtu: around.underlay_mtu.unwrap_or(0),
+                routes: around.routes.iter().map(ToString::to_string).collect(),
+                taken_vnis: machine.lock_networks().taken_vnis(),
+                ..NodeDescription::default()
+            })
+        })
+        .await
+    }
+
+    async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
+        let (machine, engine, network) = (Arc::clone(&self.machine), self.engine.clone(), network.clone());
+        run_on_blocking_pool(move || {
+            machine.run_if_still_in_swarm(|| {
+                if let Some(engine) = engine {
+                    engine.update_firewall(Some(&network));
+                }
+                let result = network::configure_data_plane(&machine, &network);
+                machine
+                    .lock_networks()
+                    .record_network_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
+                let outcomes = machine.lock_networks().join_errors_by_network(&network.tables.networks);
+                machine.runtime.net().store_network_outcomes(&outcomes);
+                machine.proxy.configure(&network);
+                result
+            })
+        })
+        .await
+    }
+
+    async fn measure_health(&self) -> Option<skep_cluster::api::NodeHealth> {
+        Some(self.health.lock().await.measure(&self.machine).await)
+    }
+
+    fn busy_quarters(&self) -> u32 {
+        procfs::busy_quarters()
+    }
+
+    async fn network_report(&self) -> NetworkReport {
+        let machine = Arc::clone(&self.machine);
+        run_on_blocking_pool(move || Ok(network::build_network_report(&machine))).await.unwrap_or_default()
+    }
+
+    async fn network_news(&self) {
+        loop {
+            // Cancel safe: both arms only wait.
+            tokio::select! {
+                () = self.machine.stirred.notified() => {}
+                () = self.machine.proxy.wait_for_report_change() => return,
+            }
+            let machine = Arc::clone(&self.machine);
+            if run_on_blocking_pool(move || Ok(listeners::standalone_ports_changed(&machine))).await.unwrap_or_default()
+            {
+                return;
+            }
+        }
+    }
+
+    async fn usage(&self, tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
+        let machine = Arc::clone(&self.machine);
+        let used = move |task: Arc<Task>| {
+            // One that ends meanwhile uses nothing.
+            let id = machine.find_task_container(&task).ok()??;
+            let UsageSample { counted, received_bytes, sent_bytes } = machine.runtime.usage(&id).ok()??;
+            let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = counted;
+            Some((task, Usage { cpu_ns, memory_bytes, received_bytes, sent_bytes, read_bytes, written_bytes }))
+        };
+        run_on_blocking_pool(move || Ok(tasks.into_iter().filter_map(used).collect())).await.unwrap_or_default()
+    }
+
+    fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
+        Arc::new(controller::TaskController::new(Arc::clone(&self.machine), Arc::clone(task)))
+    }
+
+    async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError> {
+        let machine = Arc::clone(&self.machine);
+        run_on_blocking_pool(move || {
+            let found = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            Ok(found.into_iter().map(|(task, _)| task.into()).collect())
+        })
+        .await
+    }
+
+    fn shelf(&self) -> Option<Arc<dyn ImageShelf>> {
+        Some(Arc::new(self.machine.pulls.sharing.clone()))
+    }
+
+    fn meet(&self, peers: Arc<dyn ImagePeers>) {
+        self.machine.pulls.sharing.set_peers(peers);
+    }
+
+    fn volume_host(&self) -> Option<Arc<dyn skep_cluster::executor::VolumeHost>> {
+        Some(self.volumes.clone())
+    }
+
+    fn webhook_sender(&self) -> Option<Arc<dyn skep_cluster::executor::WebhookSender>> {
+        Some(self.webhooks.clone())
+    }
+
+    fn dns_client(&self) -> Option<Arc<dyn skep_cluster::executor::DnsClient>> {
+        Some(self.dns.clone())
+    }
+
+    fn acme_client(&self) -> Option<Arc<dyn AcmeClient>> {
+        Some(Arc::clone(&self.acme))
+    }
+
+    async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
+        let refused = || ExecutorError::Fatal("this node does not support remote maintenance".to_owned());
+        let engine = self.engine.as_ref().ok_or_else(refused)?;
+        let answer = engine.maintain(&request, Box::pin(self.machine.pulls.sharing.fetch_service_images())).await;
+        answer.map_err(|error| ExecutorError::Fatal(chain_of(&error)))
+    }
+
+    fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
+        self.upgrader.clone()
+    }
+
+    fn search_logs(
+        &self,
+        search: &skep_cluster::api::LogSearch,
+        tasks: &[Arc<Task>],
+        options: &skep_cluster::model::LogOptions,
+    ) -> Option<futures::stream::BoxStream<'static, log_search::Batch>> {
+        Some(log_search::search_logs(Arc::clone(&self.machine), search.clone(), tasks.to_vec(), options.clone()))
+    }
+
+    async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError> {
+        skep_http::resolve_host_name(name).await.map_err(ExecutorError::Temporary)
+    }
+
+    async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
+        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
+        run_on_blocking_pool(move || {
+            let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
+            found.extend(machine.lock_networks().diagnose_failed_networks());
+            found.extend(machine.proxy.diagnose_firewall());
+            found.extend(engine.iter().flat_map(|engine| engine.diagnose()));
+            serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
+        })
+        .await
+    }
+
+    fn enter(&self) {
+        *self.machine.left.write().unwrap_or_else(PoisonError::into_inner) = false;
+    }
+
+    async fn leave(&self) -> Result<(), ExecutorError> {
+        self.volumes.release_all().await;
+        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
+        run_on_blocking_pool(move || {
+            let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
+            *left = true;
+            if let Some(engine) = engine {
+                engine.update_firewall(None);
+            }
+            crate::volume_data::marks::end_prune_protection(&machine.runtime);
+            let stopped = machine.proxy.stop();
+            machine.runtime.net().drain_local_tasks();
+            // A container that cannot be removed does not block the removal of the others or of the networks.
+            let containers = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            let mut removed = Vec::with_capacity(containers.len());
+            parallel::each(
+                &containers,
+                MAX_CONCURRENT_REMOVALS,
+                |(_, id)| remove_container(&machine.runtime, id),
+                |one| removed.push(one),
+            );
+            // No agent would expire them, and the next swarm must not read them.
+            removed.push(machine.runtime.log_archive().remove(|_| true).map(drop).map_err(from_runtime_error));
+            *machine.lock_networks() = Networks::default();
+            machine.lock_mesh_ports().retain(&[]);
+            network::reconcile_node_local_networks(machine.runtime.net(), &[]);
+            machine.runtime.net().teardown_node().map_err(from_net_error)?;
+            stopped.map_err(|error| ExecutorError::Temporary(format!("cannot stop the proxy: {error}")))?;
+            removed.into_iter().collect()
+        })
+        .await
+    }
+}
+
+/// Removes a container with its anonymous volumes. A missing container is not an error.
+fn remove_container(runtime: &Runtime, id: &str) -> Result<(), ExecutorError> {
+    match runtime.remove(id, &RemoveOptions { force: true, volumes: true }) {
+        Ok(()) => Ok(()),
+        // The container is gone, so the task is too.
+        Err(skep_runtime::Error::VolumeConflict(reason)) => {
+            tracing::error!(container.id = id, "{reason}");
+            Ok(())
+        }
+        Err(error) if error.is_not_found() => Ok(()),
+        Err(error) => Err(from_runtime_error(error)),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use nix::sched::{CloneFlags, unshare};
+    use skep_image::PullOptions;
+    use skep_runtime::Roots;
+
+    use super::*;
+
+    async fn leave_and_enter() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, run_root) = (directory.path().join("root"), directory.path().join("run"));
+        let runtime = Runtime::open(Roots { root, run_root, cgroup_parent: "/skep-leave-test".to_owned() }).unwrap();
+        let registries: Registries = Box::new(|| Ok(PullOptions::default()));
+        let executor = NodeExecutor::new(runtime, registries).unwrap();
+        let machine = &executor.machine;
+        assert!(
+            machine.run_if_still_in_swarm(|| Ok(machine.left.try_write().is_err())).unwrap(),
+            "who leaves has to wait for it"
+        );
+        executor.leave().await.unwrap();
+        let late = executor.configure_network(&NodeNetwork::default()).await;
+        assert!(late.is_err_and(|error| error.to_string().contains("has left the swarm")));
+        executor.enter();
+        executor.configure_network(&NodeNetwork::default()).await.unwrap();
+    }
+
+    #[test]
+    fn no_network_is_made_behind_a_node_that_leaves() {
+        let apart = std::thread::spawn(|| {
+            // Leaving clears the network of this thread, and of those that it starts.
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(leave_and_enter());
+        });
+        apart.join().unwrap();
+    }
+}

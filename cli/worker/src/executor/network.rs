@@ -1,0 +1,562 @@
+//! Converts the managers' network assignments to a `net` node intent, and applies it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::Ipv4Net;
+use skep_base::error::chain_of;
+use skep_cluster::executor::{ExecutorError, NetworkConfigResult, NodeNetwork};
+use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
+use skep_common::keyed_map::{Keyed, KeyedSet};
+use skep_net::{
+    Balance, EncryptedPeer, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent,
+    NumberedEspKey, OverlayEndpoint, OverlayIntent, PublishedPort, Seal, ServiceId, ServiceIntent, Services,
+};
+
+use super::{ExecutorState, Networks, from_net_error, listeners};
+use crate::convert::task_to_container::AssignedNetworkInfo;
+use crate::ports::to_net_protocol;
+
+const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// Nanoseconds per second.
+const NANOSECONDS: i64 = 1_000_000_000;
+/// The minimum interval between checks of all containers' namespaces, so that a change costs only what it changes.
+const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Configures the data plane to match the assignment.
+pub(super) fn configure_data_plane(
+    machine: &ExecutorState,
+    network: &NodeNetwork,
+) -> Result<NetworkConfigResult, ExecutorError> {
+    let tables = &network.tables;
+    if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
+        *machine.lock_networks() = Networks::default();
+        *machine.lock_endpoint_cache() = EndpointCache::default();
+        machine.lock_mesh_ports().retain(&[]);
+        reconcile_node_local_networks(machine.runtime.net(), &[]);
+        return machine.runtime.net().teardown_node().map(|()| NetworkConfigResult::default()).map_err(from_net_error);
+    }
+    let (mut intent, mut refused) = build_node_intent(network, &mut machine.lock_endpoint_cache())?;
+    refused.extend(reconcile_node_local_networks(machine.runtime.net(), &tables.networks));
+    let deaf = listeners::reserve_mesh_ports(machine, &mut intent);
+    if machine.lock_networks().looked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
+        machine.runtime.restore_namespaces();
+        machine.lock_networks().looked = Some(Instant::now());
+    }
+    let report = machine.runtime.net().apply_node(&intent).map_err(from_net_error)?;
+    for (protocol, port) in deaf.iter().filter(|_| report.operations > 0) {
+        tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
+                         and will receive no traffic");
+    }
+    let (mut failed, mut troubles, mut clashing) = (HashMap::new(), Vec::new(), BTreeSet::new());
+    for failure in report.failures {
+        if let Error::VxlanIdentifierTaken { vni, .. } = failure.error {
+            clashing.insert(vni);
+        }
+        let reason = chain_of(&failure.error);
+        let name = failure.network.as_ref().map_or("", NetworkId::as_str);
+        tracing::error!(
+            network.id = name,
+            error = reason,
+            "part of this node's swarm networking could not be made; \
+                         the affected tasks may be unreachable"
+        );
+        match failure.network {
+            Some(id) if !failure.error.is_retryable() => _ = refused.insert(id.as_str().into(), reason),
+            Some(id) => {
+                troubles.push(format!("network {id}: {reason}"));
+                failed.insert(id.as_str().into(), reason);
+            }
+            None => troubles.push(reason),
+        }
+    }
+    let missing = {
+        let mut known = machine.lock_networks();
+        // Only now may tasks join: their networks are there. One of which a part could not be changed is still there.
+        failed.retain(|id, _| !known.here.contains_key(id));
+        let is_here = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
+        let here = tables.networks.iter().filter(|network| is_here(&network.id));
+        let assigned = |of: &AssignedNetwork| AssignedNetworkInfo {
+            name: of.name.clone(),
+            ingress: of.ingress,
+            own: !of.driver.is_empty(),
+        };
+        let here = here.map(|of| (of.id.clone(), assigned(of))).collect();
+        let before = std::mem::take(&mut *known);
+        let incomplete = collect_incomplete_network_reasons(&report.left_out, &before.incomplete);
+        let displaced = report.displaced.iter().map(|taken| (taken.protocol, taken.port)).collect();
+        *known =
+            Networks { here, refused, failed: failed.clone(), incomplete, error: None, clashing, displaced, ..before };
+        failed.into_iter().collect()
+    };
+    // Logged only when something changed, not for every change to an unrelated task.
+    for taken in report.displaced.iter().filter(|_| report.operations > 0) {
+        tracing::warn!(
+            port = taken.port,
+            protocol = %taken.protocol,
+            service.name = taken.service,
+            container.name = taken.container,
+            "a published port of the service is forwarded to a container on this node, which was using it first"
+        );
+    }
+    if report.operations > 0 {
+        tracing::debug!(operations = report.operations, "data plane changed");
+    } else {
+        machine.spawn_checksum_probe();
+    }
+    // Include all of them: the text is compared to detect that the errors are unchanged.
+    let trouble = (!troubles.is_empty()).then(|| troubles.join("; "));
+    Ok(NetworkConfigResult { missing, trouble, changes: report.operations })
+}
+
+/// One reason for each incomplete network. Logs the reasons that are not in `known`.
+fn collect_incomplete_network_reasons(
+    left_out: &[(NetworkId, Error)],
+    known: &HashMap<model::NetworkId, String>,
+) -> HashMap<model::NetworkId, String> {
+    let reasons: HashMap<_, _> = left_out.iter().map(|(id, error)| (id.as_str().into(), chain_of(error))).collect();
+    for (id, reason) in reasons.iter().filter(|(id, reason)| known.get::<model::NetworkId>(id) != Some(reason)) {
+        tracing::error!(network.id = %id, error = reason, "cannot set up a service or endpoint on this network; it is skipped");
+    }
+    reasons
+}
+
+/// Reports the port conflicts and network failures on this host.
+pub(super) fn build_network_report(machine: &ExecutorState) -> NetworkReport {
+    let listened = listeners::listening_ports_to_report(machine);
+    let failures = machine.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
+    NetworkReport { listened, failures, proxy_error: machine.proxy.error() }
+}
+
+/// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
+pub(super) fn reconcile_node_local_networks(
+    net: &Net,
+    assigned: &[AssignedNetwork],
+) -> HashMap<model::NetworkId, String> {
+    let own: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
+    let present = net.networks().list().unwrap_or_default();
+    for gone in present.iter().filter(|network| network.is_swarms) {
+        // One that a container is still on goes the next time.
+        if !own.iter().any(|network| network.id.as_str() == gone.id.as_str())
+            && let Err(error) = net.remove_network(gone.id.as_str())
+        {
+            tracing::debug!(network.id = %gone.id, %error, "cannot remove an unassigned swarm network yet");
+        }
+    }
+    let missing = own.into_iter().filter(|own| !present.iter().any(|network| network.id.as_str() == own.id.as_str()));
+    let make = |network: &AssignedNetwork| -> Result<(), String> {
+        let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
+            .into_iter()
+            .find(|driver| driver.name() == network.driver)
+            .ok_or_else(|| format!("network driver {} is not supported on this node", network.driver))?;
+        let spec = NetworkSpec {
+            name: network.name.clone(),
+            driver,
+            config_from: Some(network.config_from.clone()),
+            swarm_id: Some(parse_network_id(&network.id).map_err(|error| error.to_string())?),
+            ..NetworkSpec::default()
+        };
+        net.networks().create(&spec).map(drop).map_err(|error| chain_of(&error))
+    };
+    missing.filter_map(|network| Some((network.id.clone(), make(network).err()?))).collect()
+}
+
+/// The host addresses and ports on which the routing mesh accepts traffic for these services.
+pub(super) fn ingress_host_ports<'a>(
+    intent: &NodeIntent,
+    services: impl IntoIterator<Item = &'a Arc<ServiceIntent>>,
+) -> Vec<HostPort> {
+    let has_ipv6 = intent.networks.iter().any(|network| network.ingress && network.ipv6_subnet.is_some());
+    let everywhere = || {
+        let ipv6 = has_ipv6.then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        std::iter::once(IpAddr::V4(Ipv4Addr::UNSPECIFIED)).chain(ipv6).collect()
+    };
+    let ports = services.into_iter().flat_map(|service| &service.ports);
+    let held = ports.flat_map(|port| {
+        let hosts: Vec<IpAddr> = port.host_ip.map_or_else(everywhere, |address| vec![address]);
+        hosts.into_iter().map(|host| (host, port.published, port.protocol))
+    });
+    held.collect()
+}
+
+fn invalid_assignment_error(what: &str, value: &str) -> ExecutorError {
+    ExecutorError::Fatal(format!("the managers assigned {what} {value:?}, which is invalid"))
+}
+
+fn parse_address(text: &str) -> Result<Ipv4Addr, ExecutorError> {
+    text.split('/').next().unwrap_or_default().parse().map_err(|_| invalid_assignment_error("the address", text))
+}
+
+fn parse_network_id(text: &str) -> Result<NetworkId, ExecutorError> {
+    NetworkId::new(text).map_err(from_net_error)
+}
+
+/// Builds the intent, and returns the networks left out of it with the reason: an invalid one must not block the
+/// others. Local containers are not listed; they connect by themselves.
+fn build_node_intent(
+    network: &NodeNetwork,
+    known: &mut EndpointCache,
+) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
+    let mut refused = HashMap::new();
+    let mut intent = NodeIntent::new(network.node_id.to_string(), parse_address(&network.data_path_addr)?);
+    let tables = &network.tables;
+    let port = tables.data_path_port;
+    intent.data_path_port =
+        u16::try_from(port).map_err(|_| invalid_assignment_error("the data path port", &port.to_string()))?;
+    intent.underlay_mtu = Some(tables.underlay_mtu).filter(|mtu| *mtu > 0);
+    intent.untranslated = tables.untranslated;
+    for assigned in tables.networks.iter().filter(|network| network.driver.is_empty()) {
+        match to_overlay_intent(assigned, tables.keeps_source) {
+            Ok(overlay) => intent.networks.push(overlay),
+            Err(error) => {
+                tracing::error!(network.id = %assigned.id, network.name = assigned.name, %error, "skipping a network: its assignment from the managers is invalid");
+                refused.insert(assigned.id.clone(), error.to_string());
+            }
+        }
+    }
+    (intent.endpoints, intent.services) = (known.refresh_endpoints(network), known.refresh_services(network));
+    intent.sealed = encrypted_peers(&intent, &network.keys);
+    Ok((intent, refused))
+}
+
+/// The last assigned endpoints and services with their parsed form, so that only the few changed ones among thousands
+/// are parsed again.
+#[derive(Default)]
+pub(super) struct EndpointCache {
+    endpoints: (KeyedSet<NetworkEndpoint>, Endpoints),
+    services: (KeyedSet<NetworkService>, Services),
+    /// This node, once it has been assigned its networks.
+    node_id: Option<model::NodeId>,
+}
+
+impl EndpointCache {
+    /// The nodes that share an overlay with this one, and their data path addresses. The list starts after this node, so
+    /// that the nodes do not all ping the same one first.
+    pub(super) fn tunnel_peers(&self) -> Option<Vec<(model::NodeId, Ipv4Addr)>> {
+        let own = self.node_id.as_ref()?;
+        let balancers = self.endpoints.0.iter().filter(|it| it.task_id.is_empty() && it.names.is_empty());
+        let others = balancers.filter(|it| it.node_id != *own);
+        let peers: BTreeSet<_> = others.map(|it| (it.node_id < *own, &it.node_id, &it.node_addr)).collect();
+        Some(peers.into_iter().filter_map(|(_, id, address)| Some((id.clone(), address.parse().ok()?))).collect())
+    }
+
+    fn refresh_endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
+        self.node_id = Some(network.node_id.clone());
+        let ((known, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
+        // This node's balancers come with their networks.
+        let is_own =
+            |it: &NetworkEndpoint| it.node_id == network.node_id && it.task_id.is_empty() && it.names.is_empty();
+        for (old, new) in assigned.diff_against(known) {
+            if let Some(old) = old.and_then(|old| to_overlay_endpoint(old).ok()) {
+                read.remove(&old.key());
+            }
+            match new.filter(|new| !is_own(new)).map(|new| (to_overlay_endpoint(new), &new.address)) {
+                Some((Ok(new), _)) => read.insert(new),
+                Some((Err(error), address)) => {
+                    tracing::error!(address, %error, "skipping an endpoint: its assignment from the managers is invalid")
+                }
+                None => {}
+            }
+        }
+        known.clone_from(assigned);
+        read.clone()
+    }
+
+    fn refresh_services(&mut self, network: &NodeNetwork) -> Services {
+        let ((known, read), assigned) = (&mut self.services, &network.tables.services);
+        for (old, new) in assigned.diff_against(known) {
+            if let Some(old) = old.and_then(|old| to_service_intent(old).ok()) {
+                read.remove(&old.key());
+            }
+            match new.map(|new| (to_service_intent(new), &new.service_id)) {
+                Some((Ok(new), _)) => _ = read.insert(new),
+                Some((Err(error), id)) => {
+                    tracing::error!(service.id = %id, %error, "skipping a service: its assignment from the managers is invalid")
+                }
+                None => {}
+            }
+        }
+        known.clone_from(assigned);
+        read.clone()
+    }
+}
+
+/// The peers on encrypted overlays, with the keys between each and this node. `None` if the keys are currently unknown.
+fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
+    let own = intent.data_path_address;
+    let sending = keys.get(keys.len().saturating_sub(2))?;
+    let seal =
+        |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.derive_esp_key(from, to)) };
+    let encrypted = intent.networks.iter().filter(|network| network.encrypted);
+    let on_them = encrypted.flat_map(|network| intent.endpoints.on_network(&network.id));
+    let nodes: BTreeSet<Ipv4Addr> = on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != own).collect();
+    let peer = |node| EncryptedPeer {
+        node,
+        outgoing: seal(sending, own, node),
+        incoming: keys.iter().map(|key| seal(key, node, own)).collect(),
+    };
+    Some(nodes.into_iter().map(peer).collect())
+}
+
+fn to_overlay_intent(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
+    let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment_error("the subnet", text));
+    let subnet = net(&assigned.subnet)?;
+    let more = assigned.more_subnets.iter().map(net);
+    let mtu = match assigned.driver_options.get(MTU_OPTION) {
+        Some(text) => Some(text.parse().map_err(|_| invalid_assignment_error("the MTU", text))?),
+        None => None,
+    };
+    Ok(OverlayIntent {
+        id: parse_network_id(&assigned.id)?,
+        name: assigned.name.clone(),
+        subnet,
+        ipv6_subnet: match assigned.ipv6_subnet.as_str() {
+            "" => None,
+            text => Some(text.parse().map_err(|_| invalid_assignment_error("the IPv6 subnet", text))?),
+        },
+        gateway: parse_address(&assigned.gateway)?,
+        more_subnets: more.collect::<Result<_, _>>()?,
+        vni: assigned.vni,
+        ingress: assigned.ingress,
+        keeps_source: assigned.ingress && keeps_source,
+        mtu,
+        internal: assigned.internal,
+        encrypted: model::is_encrypted(&assigned.driver_options).map_err(ExecutorError::Fatal)?,
+        lb_address: match assigned.lb_address.as_str() {
+            "" => None,
+            text => Some(parse_address(text)?),
+        },
+    })
+}
+
+fn to_overlay_endpoint(endpoint: &NetworkEndpoint) -> Result<OverlayEndpoint, ExecutorError> {
+    Ok(OverlayEndpoint {
+        network: parse_network_id(&endpoint.network_id)?,
+        address: parse_address(&endpoint.address)?,
+        node_address: parse_address(&endpoint.node_addr)?,
+        service: parse_service_id(&endpoint.service_id)?,
+        serving: endpoint.serving && !endpoint.draining,
+        draining: endpoint.draining,
+        names: endpoint.names.clone(),
+    })
+}
+
+fn parse_service_id(text: &str) -> Result<Option<ServiceId>, ExecutorError> {
+    match text {
+        "" => Ok(None),
+        text => ServiceId::new(text).map(Some).map_err(from_net_error),
+    }
+}
+
+fn to_service_intent(service: &NetworkService) -> Result<ServiceIntent, ExecutorError> {
+    let number =
+        |value: u32| u16::try_from(value).map_err(|_| invalid_assignment_error("the port", &value.to_string()));
+    let mut ports = Vec::new();
+    for published in &service.ports {
+        ports.push(PublishedPort {
+            host_ip: match published.host_ip.as_str() {
+                "" => None,
+                text => Some(text.parse().map_err(|_| invalid_assignment_error("the host address", text))?),
+            },
+            published: number(published.published_port)?,
+            target: number(published.target_port)?,
+            protocol: to_net_protocol(published.protocol),
+            masquerade: published.masquerade,
+        });
+    }
+    Ok(ServiceIntent {
+        id: ServiceId::new(service.service_id.as_str()).map_err(from_net_error)?,
+        name: service.name.clone(),
+        aliases: service.aliases.clone(),
+        network: parse_network_id(&service.network_id)?,
+        vip: match service.vip.as_str() {
+            "" => None,
+            text => Some(parse_address(text)?),
+        },
+        balance: match service.balance {
+            model::Balance::RoundRobin => Balance::RoundRobin,
+            model::Balance::LeastConnections => Balance::LeastConnections,
+            model::Balance::Source => Balance::Source,
+        },
+        idle_seconds: u32::try_from(service.idle_timeout_ns / NANOSECONDS).ok().filter(|seconds| *seconds > 0),
+        ports,
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use skep_cluster::model::NetworkTables;
+
+    use super::super::MAX_REMEMBERED_FAILURES;
+    use super::*;
+
+    #[test]
+    fn assignments_become_an_intent() {
+        let endpoint = |node: &str, task: &str, address: &str| {
+            Arc::new(NetworkEndpoint {
+                network_id: "net1".into(),
+                address: address.to_owned(),
+                node_id: node.into(),
+                node_addr: "192.168.0.9".to_owned(),
+                task_id: task.into(),
+                service_id: if task.is_empty() { "".into() } else { "svc1".into() },
+                serving: true,
+                draining: task == "t2",
+                ..NetworkEndpoint::default()
+            })
+        };
+        let network = NodeNetwork {
+            node_id: "n1".into(),
+            data_path_addr: "192.168.0.1".to_owned(),
+            keys: (1..4).map(key).collect(),
+            proxy: None,
+            tables: NetworkTables {
+                data_path_port: 4790,
+                underlay_mtu: 1400,
+                untranslated: true,
+                keeps_source: false,
+                networks: vec![AssignedNetwork {
+                    id: "net1".into(),
+                    name: "app".to_owned(),
+                    subnet: "10.0.1.0/24".to_owned(),
+                    gateway: "10.0.1.1".to_owned(),
+                    more_subnets: vec!["10.0.2.1/24".to_owned()],
+                    vni: 4097,
+                    lb_address: "10.0.1.2".to_owned(),
+                    driver_options: [
+                        (MTU_OPTION.to_owned(), "1400".to_owned()),
+                        ("encrypted".to_owned(), String::new()),
+                    ]
+                    .into(),
+                    ..AssignedNetwork::default()
+                }],
+                endpoints: KeyedSet::from_iter([
+                    endpoint("n1", "t1", "10.0.1.5/24"),
+                    endpoint("n2", "t2", "10.0.1.6"),
+                    endpoint("n1", "", "10.0.1.2"),
+                    endpoint("n2", "", "10.0.1.4"),
+                ]),
+                services: KeyedSet::from_iter([NetworkService {
+                    network_id: "net1".into(),
+                    service_id: "svc1".into(),
+                    name: "web".to_owned(),
+                    vip: "10.0.1.3/24".to_owned(),
+                    idle_timeout_ns: 90 * NANOSECONDS,
+                    ..NetworkService::default()
+                }]),
+            },
+        };
+        let (intent, refused) = build_node_intent(&network, &mut EndpointCache::default()).unwrap();
+        assert!(refused.is_empty());
+        let peers = intent.sealed.unwrap();
+        assert_eq!(peers.len(), 1, "one other node is on the encrypted network");
+        let peer = &peers[0];
+        assert_eq!((peer.node, peer.outgoing.number), ([192, 168, 0, 9].into(), 2));
+        assert_eq!(peer.incoming.iter().map(|key| key.number).collect::<Vec<_>>(), [1, 2, 3]);
+        assert_ne!(peer.outgoing, peer.incoming[1], "each direction has its own key");
+        assert_eq!((intent.data_path_port, intent.untranslated), (4790, true));
+        assert_eq!(intent.networks[0].mtu, Some(1400));
+        assert_eq!(intent.endpoints.len(), 3, "the node's own balancer comes with the network");
+        assert!(!intent.endpoints.iter().next_back().unwrap().serving, "what is draining takes nothing new");
+        let service = intent.services.iter().next().unwrap();
+        assert_eq!((service.vip, service.idle_seconds), (Some(Ipv4Addr::new(10, 0, 1, 3)), Some(90)));
+        assert_eq!(intent.networks[0].more_subnets, ["10.0.2.1/24".parse().unwrap()]);
+    }
+
+    #[test]
+    fn endpoints_that_stay_are_not_read_again() {
+        let endpoint = |last: u8, serving| {
+            let (address, node_addr) = (format!("10.0.1.{last}"), "192.168.0.9".to_owned());
+            let (network_id, task_id) = ("net1".into(), "t".into());
+            Arc::new(NetworkEndpoint { network_id, address, node_addr, task_id, serving, ..NetworkEndpoint::default() })
+        };
+        let (mut network, mut known) = (NodeNetwork::default(), EndpointCache::default());
+        network.tables.endpoints = [2, 4, 5, 6].into_iter().map(|last| endpoint(last, false)).collect();
+        let before = known.refresh_endpoints(&network);
+        network.tables.endpoints.retain(|endpoint| endpoint.address.ends_with(['5', '6']));
+        network.tables.endpoints.extend([endpoint(3, false), endpoint(5, true)]);
+        let after = known.refresh_endpoints(&network);
+        assert_eq!(after, EndpointCache::default().refresh_endpoints(&network));
+        assert!(Arc::ptr_eq(before.iter().next_back().unwrap(), after.iter().next_back().unwrap()));
+    }
+
+    fn key(number: u32) -> NetworkKey {
+        NetworkKey { number, secret: format!("secret {number}"), ..NetworkKey::default() }
+    }
+
+    #[test]
+    fn nonsense_is_refused() {
+        let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
+        assert!(build_node_intent(&network, &mut EndpointCache::default()).is_err());
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_left_out_and_the_rest_stays() {
+        let overlay = |id: &str, options: &[(&str, &str)]| AssignedNetwork {
+            id: id.into(),
+            subnet: "10.0.1.0/24".to_owned(),
+            gateway: "10.0.1.1".to_owned(),
+            vni: 4097,
+            driver_options: options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+            ..AssignedNetwork::default()
+        };
+        let endpoint = |address: &str, node_addr: &str| {
+            Arc::new(NetworkEndpoint {
+                network_id: "good".into(),
+                address: address.to_owned(),
+                node_addr: node_addr.to_owned(),
+                task_id: "t".into(),
+                ..NetworkEndpoint::default()
+            })
+        };
+        let network = NodeNetwork {
+            data_path_addr: "192.168.0.1".to_owned(),
+            tables: NetworkTables {
+                data_path_port: 4789,
+                networks: vec![
+                    overlay("good", &[]),
+                    overlay("odd", &[(MTU_OPTION, "x")]),
+                    overlay("secret", &[("encrypted", "perhaps")]),
+                ],
+                endpoints: KeyedSet::from_iter([endpoint("10.0.1.5", "192.168.0.2"), endpoint("10.0.1.6", "fd00::2")]),
+                ..NetworkTables::default()
+            },
+            ..NodeNetwork::default()
+        };
+        let (intent, refused) = build_node_intent(&network, &mut EndpointCache::default()).unwrap();
+        assert_eq!((intent.networks.len(), intent.endpoints.len()), (1, 1));
+        assert!(refused["odd"].contains("the MTU \"x\""), "{refused:?}");
+        assert!(refused["secret"].contains("encrypt"), "{refused:?}");
+    }
+
+    #[test]
+    fn what_was_lacking_is_told_until_it_is_here() {
+        let assigned = |id: &str| [AssignedNetwork { id: id.into(), ..AssignedNetwork::default() }];
+        let lacked = |known: &Networks| known.lacked.iter().map(|(id, _)| id.to_string()).collect::<Vec<_>>();
+        let refused = [("lost".into(), "no such settings".to_owned())].into();
+        let mut known = Networks { refused, ..Networks::default() };
+        known.record_network_failures(&assigned("lost"), None);
+        assert!(known.diagnose_failed_networks()[0].problem.ends_with("as the swarm specifies: no such settings"));
+        known.refused.clear();
+        assert_eq!(known.diagnose_failed_networks(), []);
+        known.record_network_failures(&[], None);
+        assert_eq!(lacked(&known), ["lost"], "its task ended by that");
+        known.record_network_failures(&assigned("lost"), None);
+        assert!(known.lacked.is_empty());
+
+        for number in 0..=MAX_REMEMBERED_FAILURES {
+            known.refused = [(number.to_string().as_str().into(), "no VXLAN".to_owned())].into();
+            known.record_network_failures(&[], None);
+        }
+        known.refused.clear();
+        known.record_network_failures(&[], None);
+        assert_eq!(
+            (lacked(&known).len(), lacked(&known)[0].as_str()),
+            (MAX_REMEMBERED_FAILURES, "1"),
+            "the oldest are forgotten"
+        );
+    }
+}

@@ -1,0 +1,131 @@
+//! The node's side of a [one-off task](skep_cluster::one_off): its container runs only while its client's tunnel is open.
+//!
+//! The clients are known only in memory. A new agent has none, so it stops the one-off containers that it adopts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use skep_base::blocking::run_blocking;
+use skep_base::error::{Error, Result, chain_of};
+use skep_cluster::executor::{Attended, ExecutorError, OpenedTunnel, TunnelOpenError};
+use skep_cluster::model::{Task, TaskId};
+use skep_runtime::{Ahead, Attach, Peer, Runtime, Session};
+use tokio::sync::watch;
+
+use super::ExecutorState;
+
+/// How long a created container waits for its client.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an attached client waits for the start. The leader gives up on the tunnel after a minute.
+const START_TIMEOUT: Duration = Duration::from_secs(55);
+
+/// The attached clients by task, each with the outcome of the start once that is known.
+#[derive(Clone, Default)]
+pub(super) struct OneOffClients(watch::Sender<BTreeMap<TaskId, Option<Result<(), String>>>>);
+
+impl OneOffClients {
+    /// Runs `start` when the task's client has attached, and passes the outcome on to it.
+    pub(super) async fn start_for_client(
+        &self,
+        task: &TaskId,
+        start: impl Future<Output = Result<(), ExecutorError>>,
+    ) -> Result<(), ExecutorError> {
+        if tokio::time::timeout(ATTACH_TIMEOUT, self.wait_until_attached_is(task, true)).await.is_err() {
+            return Err(ExecutorError::Fatal("no client has attached to the one-off task".to_owned()));
+        }
+        let outcome = start.await.map_err(|error| error.to_string());
+        self.0.send_modify(|clients| {
+            clients.entry(task.clone()).and_modify(|client| *client = Some(outcome.clone()));
+        });
+        // The client has been told, so there is no retry.
+        outcome.map_err(ExecutorError::Fatal)
+    }
+
+    pub(super) fn is_attached(&self, task: &TaskId) -> bool {
+        self.0.borrow().contains_key(task)
+    }
+
+    pub(super) async fn wait_until_attached_is(&self, task: &TaskId, is_attached: bool) {
+        self.0.subscribe().wait_for(|clients| clients.contains_key(task) == is_attached).await.ok();
+    }
+
+    async fn wait_for_start(&self, task: &TaskId) -> Option<Result<(), String>> {
+        let mut receiver = self.0.subscribe();
+        let clients = receiver.wait_for(|clients| clients.get(task) != Some(&None)).await.ok()?;
+        clients.get(task)?.clone()
+    }
+}
+
+/// A client's entry in [`OneOffClients`]. The tunnel owns it, and drops it when it closes.
+struct Attachment {
+    clients: OneOffClients,
+    task: TaskId,
+    peer: Option<Peer>,
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.clients.0.send_modify(|clients| drop(clients.remove(&self.task)));
+    }
+}
+
+#[async_trait]
+impl Attended for Attachment {
+    async fn signal(&self, number: i32) {
+        let Some(peer) = self.peer.clone() else { return };
+        if let Err(error) = run_blocking(move || Ok(peer.signal(number)?)).await {
+            tracing::debug!(%error, number, "cannot forward the signal to the one-off task");
+        }
+    }
+}
+
+/// Attaches the client to the task's created container, and waits until the task's controller has started that.
+pub(super) async fn attach_and_start(
+    machine: &Arc<ExecutorState>,
+    task: &TaskId,
+    container: String,
+    stdin: bool,
+) -> Result<OpenedTunnel, TunnelOpenError> {
+    let error = match open_tunnel(machine, task, container.clone(), stdin).await {
+        Ok(tunnel) => return Ok(tunnel),
+        Err(error) => error,
+    };
+    let runtime = machine.runtime.clone();
+    let exit_code = run_blocking(move || Ok(runtime.record(&container)?.1.exit_code)).await;
+    Err(TunnelOpenError { message: chain_of(&error), exit_code: exit_code.unwrap_or(1).max(1) })
+}
+
+async fn open_tunnel(machine: &ExecutorState, task: &TaskId, container: String, stdin: bool) -> Result<OpenedTunnel> {
+    let (runtime, clients) = (machine.runtime.clone(), &machine.one_off_clients);
+    let attach = Attach { stdin, stdout: true, stderr: true };
+    let Ahead::Awaited(awaited) = run_blocking(move || Ok(runtime.attach_ahead(&container, attach)?)).await? else {
+        return Err(Error::conflict("the one-off task has lost its client, and is stopping"));
+    };
+    clients.0.send_modify(|clients| drop(clients.insert(task.clone(), None)));
+    let attachment = Attachment { clients: clients.clone(), task: task.clone(), peer: None };
+    let not_started = || Error::conflict("the node did not start the task in time");
+    let outcome = tokio::time::timeout(START_TIMEOUT, clients.wait_for_start(task)).await;
+    outcome.ok().flatten().ok_or_else(not_started)?.map_err(Error::conflict)?;
+    to_tunnel(awaited.accept()?.ok_or_else(not_started)?, attachment)
+}
+
+fn to_tunnel(session: Session, mut attachment: Attachment) -> Result<OpenedTunnel> {
+    let (terminal, takes_input) = (session.has_terminal(), session.takes_input());
+    let (socket, peer) = session.into_parts();
+    attachment.peer = Some(peer);
+    let stream = tokio::net::UnixStream::from_std(socket)
+        .map_err(|source| skep_runtime::Error::System { call: "epoll_ctl", source })?;
+    let (stream, warnings) = (Box::new(stream), Vec::new());
+    Ok(OpenedTunnel { stream, program: Some(Arc::new(attachment)), terminal, takes_input, warnings })
+}
+
+/// Refuses to create a volume: it would be an empty stand-in for the service's data.
+pub(super) fn require_existing_volumes(runtime: &Runtime, task: &Task) -> Result<(), ExecutorError> {
+    task.spec.data_mounts().try_for_each(|mount| {
+        runtime.volumes().get(&mount.source).map(drop).map_err(|error| {
+            ExecutorError::Fatal(format!("{}: use --volumes none to run without it", chain_of(&error)))
+        })
+    })
+}

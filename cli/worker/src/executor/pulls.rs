@@ -1,0 +1,358 @@
+//! Pulls images for tasks. Concurrent pulls of one image share a single registry request, and a failure is cached
+//! briefly, so that tasks do not each wait for an unreachable registry.
+//!
+//! An image pinned by digest is used if it is local, and otherwise fetched from peers before the registry. Any other
+//! local image is checked for a newer version, and used as is if the registry does not respond. An image given by ID
+//! must be local.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use skep_base::error::chain_of;
+use skep_base::image_events::pull_and_log_event;
+use skep_cluster::executor::{Effort, ExecutorError};
+use skep_cluster::traces::{TRACED, traced};
+use skep_common::ErrorKind;
+use skep_image::{
+    Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, StoreError, UnpackError,
+    pin_tag_to_digest,
+};
+use skep_runtime::Runtime;
+use tokio::time::Instant;
+use tracing::field::Empty;
+
+use super::image_gc::ImageCollector;
+use super::images::ImageSharing;
+use super::run_on_blocking_pool;
+
+/// Supplies fresh options for each pull, so that edits to `registries.conf` apply to the next one.
+pub type Registries = Box<dyn Fn() -> Result<PullOptions, PullError> + Send + Sync>;
+
+/// The delay before pulled images are synced to disk, so that tasks start first.
+const SYNC_DELAY: Duration = Duration::from_secs(10);
+
+/// How long a failed pull is cached: long enough for all tasks of a service to arrive, and short enough to notice soon
+/// that the registry is back.
+const FAILURE_CACHE_TTL: Duration = Duration::from_secs(10);
+
+/// Histogram buckets for pull durations, in seconds. A large image may take minutes.
+const PULL_SECONDS_BUCKETS: [f64; 10] = [0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0];
+
+/// Identifies a pull by image and credentials.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct PullKey {
+    image: String,
+    registry_auth: String,
+}
+
+/// The last pull attempt for one image; locked during a pull.
+type PullSlot = Arc<tokio::sync::Mutex<Option<PullAttempt>>>;
+
+/// The last attempt to pull an image.
+struct PullAttempt {
+    ended: Instant,
+    outcome: Result<(), PullFailure>,
+}
+
+/// Why the image was not pulled.
+#[derive(Debug, Clone)]
+struct PullFailure {
+    reason: String,
+    retryable: bool,
+}
+
+impl PullFailure {
+    fn from_pull_error(error: &PullError) -> Self {
+        // What fails on this machine may work on another: the task is given back, so that the scheduler can move it.
+        let elsewhere = error.kind() == ErrorKind::Internal;
+        Self { reason: chain_of(error), retryable: error.is_retryable() && !elsewhere }
+    }
+
+    fn permanent(error: &(dyn std::error::Error + 'static)) -> Self {
+        Self { reason: chain_of(error), retryable: false }
+    }
+}
+
+impl fmt::Display for PullFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.reason)
+    }
+}
+
+impl From<PullFailure> for ExecutorError {
+    fn from(refusal: PullFailure) -> Self {
+        match refusal.retryable {
+            true => Self::Temporary(refusal.reason),
+            false => Self::Fatal(refusal.reason),
+        }
+    }
+}
+
+/// Pull metrics. Clones share the counters.
+#[derive(Debug, Clone)]
+pub struct PullMetrics {
+    took: Histogram,
+    failures: Counter,
+}
+
+impl Default for PullMetrics {
+    fn default() -> Self {
+        Self { took: Histogram::new(PULL_SECONDS_BUCKETS), failures: Counter::default() }
+    }
+}
+
+impl PullMetrics {
+    /// Registers the metrics.
+    pub fn register(&self, registry: &mut Registry) {
+        let took = "Time taken to pull the image of a task";
+        registry.register("skep_image_pull_seconds", took, self.took.clone());
+        let failures = "Task images that could not be pulled";
+        registry.register("skep_image_pull_failures", failures, self.failures.clone());
+    }
+}
+
+/// Pulls images for this host's tasks.
+pub(super) struct Pulls {
+    runtime: Runtime,
+    registries: Arc<Registries>,
+    look_ups: Mutex<HashMap<PullKey, PullSlot>>,
+    pulled: PullMetrics,
+    /// Whether a sync to disk is scheduled.
+    settling: Arc<AtomicBool>,
+    /// Image sharing between nodes.
+    pub(super) sharing: ImageSharing,
+    pub(super) collector: Arc<ImageCollector>,
+}
+
+impl Pulls {
+    /// Pulls into this host's store, with the given registry options.
+    pub(super) fn new(runtime: Runtime, registries: Registries) -> Self {
+        let sharing = ImageSharing::new(runtime.images().clone());
+        let (pulled, settling) = (PullMetrics::default(), Arc::default());
+        let registries = Arc::new(registries);
+        let collector = Arc::new(ImageCollector::new(runtime.clone(), sharing.clone(), Arc::clone(&registries)));
+        let pulls = Self { runtime, registries, look_ups: Mutex::default(), pulled, settling, sharing, collector };
+        // The last agent may have ended before it could.
+        pulls.schedule_disk_sync();
+        pulls
+    }
+
+    /// Schedules a background sync, so that the current images survive a power cut.
+    fn schedule_disk_sync(&self) {
+        if self.settling.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (images, settling) = (self.runtime.images().clone(), Arc::clone(&self.settling));
+        let work = move || {
+            thread::sleep(SYNC_DELAY);
+            settling.store(false, Ordering::Relaxed);
+            if let Err(error) = images.make_durable() {
+                tracing::warn!(error = chain_of(&error), "cannot sync images to disk; a power cut could lose them");
+            }
+        };
+        if thread::Builder::new().name("settling".to_owned()).spawn(work).is_err() {
+            self.settling.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Ensures that an image is local. `registry_auth` is the task's `X-Registry-Auth` header, or empty.
+    ///
+    /// # Errors
+    /// The image is not local and cannot be pulled: `Temporary` if a retry may succeed.
+    pub(super) async fn ensure_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
+        let outcome = self.find_or_pull_image(image, registry_auth).await;
+        if outcome.is_err() {
+            self.pulled.failures.inc();
+        }
+        outcome
+    }
+
+    async fn find_or_pull_image(&self, image: &str, registry_auth: &str) -> Result<(), ExecutorError> {
+        if ImageId::from_full_id(image).is_some() {
+            let remedy = "load it on this node, or give the service the image's name instead of its id";
+            let missing = || ExecutorError::Fatal(format!("No such image: {image}: {remedy}"));
+            return self.is_image_local(image).await?.then_some(()).ok_or_else(missing);
+        }
+        let reference: Reference = image.parse().map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
+        self.collector.remember_credentials(&reference, registry_auth);
+        if reference.digest().is_some()
+            && (self.is_image_local(image).await? || self.is_image_local_by_tag(&reference).await?)
+        {
+            return Ok(());
+        }
+        let asked = Instant::now();
+        let look_ups = self.get_or_create_pull_slot(image, registry_auth);
+        let mut last = look_ups.lock().await;
+        let outcome = match last.as_ref().and_then(|last| last.cached_outcome(asked)) {
+            Some(outcome) => outcome,
+            None => {
+                let begun = Instant::now();
+                let span = tracing::info_span!(target: TRACED, "pull", image, error = Empty);
+                let outcome = traced(span, self.pull_from_peers_or_registry(&reference, registry_auth)).await;
+                self.pulled.took.observe(begun.elapsed().as_secs_f64());
+                *last = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
+                outcome
+            }
+        };
+        drop(last);
+        match outcome {
+            Ok(()) => Ok(()),
+            Err(refusal) if self.is_image_local(image).await? => {
+                tracing::warn!(image, error = refusal.reason, "cannot pull the image; using the local copy");
+                Ok(())
+            }
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    /// The pull metrics.
+    pub(super) fn metrics(&self) -> PullMetrics {
+        self.pulled.clone()
+    }
+
+    /// Also marks the image as used, so that it is not collected before its container exists.
+    async fn is_image_local(&self, image: &str) -> Result<bool, ExecutorError> {
+        let (images, image) = (self.runtime.images().clone(), image.to_owned());
+        run_on_blocking_pool(move || Ok(images.mark_used(&image).is_ok())).await
+    }
+
+    /// Whether the same image was loaded here under its tag, and has not been referred to by digest yet.
+    async fn is_image_local_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
+        let (images, reference) = (self.runtime.images().clone(), reference.clone());
+        run_on_blocking_pool(move || {
+            // One that cannot be handed on has no digest.
+            let pinned = pin_tag_to_digest(&images, &reference).ok().flatten();
+            Ok(pinned.as_ref().and_then(Reference::digest) == reference.digest())
+        })
+        .await
+    }
+
+    fn get_or_create_pull_slot(&self, image: &str, registry_auth: &str) -> PullSlot {
+        let mut look_ups = self.look_ups.lock().unwrap_or_else(PoisonError::into_inner);
+        // Drop entries that have no waiters and no cached failure.
+        look_ups.retain(|_, known| {
+            Arc::strong_count(known) > 1
+                || known.try_lock().map_or(true, |last| last.as_ref().is_some_and(PullAttempt::is_cached_failure))
+        });
+        let key = PullKey { image: image.to_owned(), registry_auth: registry_auth.to_owned() };
+        Arc::clone(look_ups.entry(key).or_default())
+    }
+
+    async fn pull_from_peers_or_registry(&self, reference: &Reference, registry_auth: &str) -> Result<(), PullFailure> {
+        let mut options = (self.registries)().map_err(|error| PullFailure::from_pull_error(&error))?;
+        if !registry_auth.is_empty() {
+            let credentials = Credentials::from_registry_auth_header(registry_auth);
+            options.credentials = credentials.map_err(|error| PullFailure::permanent(&error))?;
+        }
+        // A tag may mean another image at the registry by now: only a digest is asked for elsewhere.
+        let Some(digest) = reference.digest() else {
+            return self.pull_with_options(reference, &options, &NoProgress).await;
+        };
+        let coming = self.sharing.register_pull(digest);
+        let mut unreachable;
+        (options.neighbours, unreachable) = self.sharing.find_peers_with_image(digest, &coming, Effort::Quick).await;
+        let mut pulled = self.pull_with_options(reference, &options, &*coming).await;
+        if pulled.is_err() && !unreachable.is_empty() {
+            // A node that was skipped may have the only copy.
+            (options.neighbours, unreachable) =
+                self.sharing.find_peers_with_image(digest, &coming, Effort::LastResort).await;
+            if !options.neighbours.is_empty() {
+                pulled = self.pull_with_options(reference, &options, &*coming).await;
+            }
+        }
+        pulled.map_err(|refusal| match unreachable.is_empty() {
+            true => refusal,
+            false => {
+                let reason = format!("cannot get the image: {}; the registry: {refusal}", unreachable.join("; "));
+                PullFailure { reason, ..refusal }
+            }
+        })
+    }
+
+    async fn pull_with_options(
+        &self,
+        reference: &Reference,
+        options: &PullOptions,
+        progress: &dyn Progress,
+    ) -> Result<(), PullFailure> {
+        let pull = || pull_and_log_event(&self.runtime, reference, options, progress);
+        let mut removals = self.collector.removal_count();
+        let mut pulled = pull().await;
+        for policy in self.collector.policies_for_failed_pull() {
+            if !pulled.as_ref().is_err_and(is_disk_full) {
+                break;
+            }
+            if let Err(error) = self.collector.collect(policy).await {
+                tracing::warn!(error = chain_of(&error), "cannot remove unused images to make room for a pull");
+                break;
+            }
+            // Another collection may have made the room.
+            if removals != self.collector.removal_count() {
+                removals = self.collector.removal_count();
+                pulled = pull().await;
+            }
+        }
+        if !options.neighbours.is_empty() {
+            self.schedule_disk_sync();
+        }
+        pulled.map(|_| ()).map_err(|error| PullFailure::from_pull_error(&error))
+    }
+}
+
+fn is_disk_full(error: &PullError) -> bool {
+    match error {
+        PullError::Layer { source: UnpackError::DiskFull { .. }, .. } => true,
+        PullError::Store(StoreError::Io { source, .. })
+        | PullError::Layer { source: UnpackError::Write { source, .. }, .. } => {
+            matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        }
+        _ => false,
+    }
+}
+
+impl PullAttempt {
+    /// The outcome for a request made at `asked`. A success applies only to requests made before it ended, since the
+    /// tag may have moved; a failure applies while it is cached.
+    fn cached_outcome(&self, asked: Instant) -> Option<Result<(), PullFailure>> {
+        (asked <= self.ended || self.is_cached_failure()).then(|| self.outcome.clone())
+    }
+
+    fn is_cached_failure(&self) -> bool {
+        self.outcome.is_err() && self.ended.elapsed() < FAILURE_CACHE_TTL
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_image::{Digest, ManifestError};
+
+    use super::*;
+
+    #[test]
+    fn a_bad_image_and_a_full_disk_are_given_up_and_a_silent_registry_is_not() {
+        let digest = Digest::of(b"");
+        let full = UnpackError::DiskFull { entry: "file".into(), available: 0 };
+        let malformed = UnpackError::Malformed { reason: "it ends early".into() };
+        let layer = |source| PullError::Layer { digest, source };
+        for (error, temporary) in [
+            (PullError::Manifest(ManifestError::Schema1 { digest }), false),
+            (layer(malformed), false),
+            (layer(full), false),
+            (PullError::Interrupted { digest }, true),
+        ] {
+            assert_eq!(
+                ExecutorError::from(PullFailure::from_pull_error(&error)).is_retryable(),
+                temporary,
+                "{error:?}"
+            );
+        }
+    }
+}

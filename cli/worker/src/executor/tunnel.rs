@@ -1,0 +1,250 @@
+//! The node's end of a tunnel from a manager into a task's container: exec, attach, port forwarding and file copy.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use skep_base::blocking::run_blocking;
+use skep_base::error::chain_of;
+use skep_cluster::executor::{Attended, Duplex, OpenedTunnel, TunnelOpenError};
+use skep_cluster::model::{LOOPBACK_ONLY, Task, TunnelEnd, TunnelProgram};
+use skep_runtime::{Attach, ContainerDetails, Error, ExecOptions, Owner, Peer, Placement, Session};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
+
+use super::{ExecutorState, run_on_blocking_pool};
+
+/// The timeout for connecting to a process in a container.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Opens a tunnel into a task's container.
+pub(super) async fn open_container_tunnel(
+    machine: &Arc<ExecutorState>,
+    task: &Arc<Task>,
+    end: &TunnelEnd,
+) -> Result<OpenedTunnel, TunnelOpenError> {
+    let (machine, task, end) = (Arc::clone(machine), Arc::clone(task), end.clone());
+    let opened = run_on_blocking_pool(move || {
+        let Some(id) = machine.find_task_container(&task)? else {
+            return Ok(Err(tunnel_open_error("the task has no container", 1)));
+        };
+        Ok(match end {
+            TunnelEnd::Program(program) => exec_in_container(&machine, &id, program),
+            TunnelEnd::Attach { stdin } => {
+                let attach = Attach { stdin, stdout: true, stderr: true };
+                machine
+                    .runtime
+                    .attach(&id, attach)
+                    .map(TunnelTarget::session)
+                    .map_err(|error| from_runtime_error(&error))
+            }
+            TunnelEnd::Port(port) => connect_to_container_port(&machine, &id, port),
+            TunnelEnd::CopyOut { path, follow_link } => {
+                spawn_copy_thread(move |mut socket| machine.runtime.copy_out(&id, &path, follow_link, &mut socket))
+            }
+            TunnelEnd::CopyIn { path, within } => spawn_copy_thread(move |mut socket| {
+                let placement = if within { Placement::Within } else { Placement::Onto };
+                machine.runtime.copy_in(&id, &path, placement, Owner::OfArchive, &mut socket)
+            }),
+            TunnelEnd::Examination { .. } => Err(tunnel_open_error("diagnostics apply to a node, not to a task", 1)),
+        })
+    });
+    let way = opened.await.map_err(|error| tunnel_open_error(&error.to_string(), 1))??;
+    way.into_opened().map_err(|error| tunnel_open_error(&format!("cannot watch the container's streams: {error}"), 1))
+}
+
+/// The opened tunnel target, before it is registered with the async runtime.
+enum TunnelTarget {
+    Session(Box<Session>),
+    /// The connection, and warnings about the server.
+    Port(TcpStream, Vec<String>),
+    Copy(StdUnixStream, CopyResult),
+    /// A detached exec, which has no stream.
+    Nothing,
+}
+
+/// A tunnel with no process attached.
+fn tunnel_without_process(stream: Box<dyn Duplex>) -> OpenedTunnel {
+    OpenedTunnel { stream, program: None, terminal: false, takes_input: false, warnings: Vec::new() }
+}
+
+impl TunnelTarget {
+    fn session(session: Session) -> Self {
+        Self::Session(Box::new(session))
+    }
+
+    fn into_opened(self) -> io::Result<OpenedTunnel> {
+        Ok(match self {
+            Self::Session(session) => {
+                let (terminal, takes_input) = (session.has_terminal(), session.takes_input());
+                let warnings = session.warnings().to_vec();
+                let (socket, peer) = session.into_parts();
+                let stream = Box::new(tokio::net::UnixStream::from_std(socket)?);
+                OpenedTunnel {
+                    program: Some(Arc::new(SessionProcess(peer))),
+                    terminal,
+                    takes_input,
+                    warnings,
+                    ..tunnel_without_process(stream)
+                }
+            }
+            Self::Port(socket, warnings) => {
+                OpenedTunnel { warnings, ..tunnel_without_process(Box::new(tokio::net::TcpStream::from_std(socket)?)) }
+            }
+            Self::Copy(socket, copying) => tunnel_without_process(Box::new(CopyStream {
+                socket: tokio::net::UnixStream::from_std(socket)?,
+                copying: Some(copying),
+            })),
+            Self::Nothing => tunnel_without_process(Box::new(tokio::io::empty())),
+        })
+    }
+}
+
+/// The result of a file copy on a blocking thread.
+type CopyResult = oneshot::Receiver<skep_runtime::Result<()>>;
+
+/// Copies on a thread of its own, at the other end of a socket.
+fn spawn_copy_thread(
+    work: impl FnOnce(StdUnixStream) -> skep_runtime::Result<()> + Send + 'static,
+) -> Result<TunnelTarget, TunnelOpenError> {
+    let failed = |error: io::Error| tunnel_open_error(&format!("socketpair: {error}"), 1);
+    let (near, far) = StdUnixStream::pair().map_err(failed)?;
+    near.set_nonblocking(true).map_err(failed)?;
+    let (done, copied) = oneshot::channel();
+    // Without its socket's other end, it comes to an end by itself.
+    let begun = std::thread::Builder::new().name("copying".to_owned()).spawn(move || done.send(work(far)));
+    begun.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
+    Ok(TunnelTarget::Copy(near, copied))
+}
+
+/// An archive stream. If the copy failed, it ends with that error.
+struct CopyStream {
+    socket: tokio::net::UnixStream,
+    /// `None` once the copy's result is known.
+    copying: Option<CopyResult>,
+}
+
+impl AsyncRead for CopyStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, buffer)).ok();
+        let Some(copying) = self.copying.as_mut().filter(|_| buffer.filled().len() == before) else {
+            return Poll::Ready(Ok(()));
+        };
+        let outcome = ready!(Pin::new(copying).poll(cx));
+        self.copying = None;
+        Poll::Ready(match outcome {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(io::Error::other(chain_of(&error))),
+            Err(_) => Err(io::Error::other("the copy was interrupted")),
+        })
+    }
+}
+
+impl AsyncWrite for CopyStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+/// The program at the other end of a session.
+struct SessionProcess(Peer);
+
+#[async_trait]
+impl Attended for SessionProcess {
+    async fn signal(&self, number: i32) {
+        let peer = self.0.clone();
+        if let Err(error) = run_blocking(move || Ok(peer.signal(number)?)).await {
+            tracing::debug!(%error, number, "cannot forward the signal to the container process");
+        }
+    }
+}
+
+fn exec_in_container(
+    machine: &ExecutorState,
+    id: &str,
+    program: TunnelProgram,
+) -> Result<TunnelTarget, TunnelOpenError> {
+    let options = ExecOptions {
+        args: program.args,
+        env: program.env,
+        user: program.user,
+        working_dir: program.working_dir,
+        tty: program.tty,
+        terminal_size: program.terminal_size,
+        stdin: program.stdin,
+        privileged: program.privileged,
+        hangs_up: true,
+        id: None,
+    };
+    match program.detached {
+        true => machine.runtime.exec_detached(id, &options).map(|()| TunnelTarget::Nothing),
+        false => machine.runtime.exec(id, &options).map(TunnelTarget::session),
+    }
+    .map_err(|error| from_runtime_error(&error))
+}
+
+/// Connects to a port inside the container: at the address that HTTP proxies use, and then on the loopback interface. The
+/// leader's route probe reads the warning and the error.
+fn connect_to_container_port(machine: &ExecutorState, id: &str, port: u16) -> Result<TunnelTarget, TunnelOpenError> {
+    let ContainerDetails { state, sandbox, .. } =
+        machine.runtime.details(id).map_err(|error| from_runtime_error(&error))?;
+    let route_target = sandbox.and_then(|sandbox| {
+        let is_ingress = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
+        Some(sandbox.route_target(sandbox.endpoints.iter().find(|endpoint| is_ingress(endpoint.network.as_str()))?))
+    });
+    let init = state
+        .init
+        .filter(|_| state.status.is_active())
+        .ok_or_else(|| from_runtime_error(&Error::NotRunning(id.into())))?;
+    let namespace = format!("/proc/{}/ns/net", init.pid);
+    let to = |address: IpAddr| TcpStream::connect_timeout(&SocketAddr::from((address, port)), CONNECT_TIMEOUT);
+    let connecting = || {
+        let routed = route_target.map(|address| connect_from_loopback(address, port));
+        let is_refused = matches!(&routed, Some(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
+        let stream = match routed {
+            Some(Ok(stream)) => stream,
+            routed => to(Ipv4Addr::LOCALHOST.into()).or_else(|error| {
+                to(Ipv6Addr::LOCALHOST.into()).map_err(|_| routed.and_then(Result::err).unwrap_or(error))
+            })?,
+        };
+        stream.set_nonblocking(true)?;
+        let warnings = Vec::from_iter(is_refused.then(|| LOOPBACK_ONLY.to_owned()));
+        stream.set_nodelay(true).map(|()| TunnelTarget::Port(stream, warnings))
+    };
+    let connected = skep_net::in_namespace(Path::new(&namespace), connecting);
+    let connected = connected.map_err(|error| tunnel_open_error(&chain_of(&error), 1))?;
+    connected.map_err(|error| tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), 1))
+}
+
+/// Connects to a local address as 127.0.0.1, the client that a server expects from a forwarded port.
+fn connect_from_loopback(address: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
+    let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(CONNECT_TIMEOUT))?;
+    rustix::net::bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
+    rustix::net::connect(&socket, &SocketAddr::from((address, port)))?;
+    Ok(socket.into())
+}
+
+fn from_runtime_error(error: &Error) -> TunnelOpenError {
+    tunnel_open_error(&chain_of(error), error.exit_code())
+}
+
+fn tunnel_open_error(message: &str, exit_code: i32) -> TunnelOpenError {
+    TunnelOpenError { message: message.to_owned(), exit_code }
+}

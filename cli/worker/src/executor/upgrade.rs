@@ -1,0 +1,323 @@
+//! The node's side of `swarm upgrade`: replaces the agent's binary on disk, and restarts the agent under a watchdog.
+
+mod binaries;
+mod program;
+mod supervisor;
+mod trial;
+pub(crate) mod watchdog;
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, StreamExt};
+use sha2::{Digest, Sha256};
+use skep_base::error::{Error, Result, chain_of};
+use skep_cluster::api::BinaryStatus;
+use skep_cluster::executor::{ExecutorError, Rollback, Upgrader};
+use skep_cluster::node::Vitals;
+use skep_common::ErrorKind;
+use skep_common::procfs;
+use skep_runtime::Roots;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
+use tokio_util::sync::CancellationToken;
+
+use self::binaries::StagedFile;
+use self::supervisor::Supervisor;
+use self::trial::{Trial, TrialStore};
+use super::run_on_blocking_pool;
+use crate::installation::{self, BINARY_BYTES_MAX};
+
+/// A sender that stalls for this long is dropped, so that the upgrade can be run again.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a program may take to start, to print its version, or to exit.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
+/// The length of a trial if the manager names none, as in 0.2.0.
+const DEFAULT_TRIAL_LIMIT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How much of a program's output an error quotes. It travels in a gRPC header.
+const MESSAGE_CHARS_MAX: usize = 500;
+
+/// Keeps the watchdog of a running upgrade from restoring and starting the agent.
+///
+/// # Errors
+/// The upgrade's record cannot be removed.
+pub fn cancel_upgrade_rollback(root: &Path) -> Result<()> {
+    let store = TrialStore::new(root);
+    store.end()?;
+    if !wait_until(PROGRAM_TIMEOUT, || !store.is_watched()) {
+        return Err(Error::conflict("a failed upgrade is being rolled back: try again in a minute"));
+    }
+    Ok(())
+}
+
+/// The binary of this agent.
+pub struct AgentBinary {
+    started_from: PathBuf,
+    roots: Roots,
+    trials: TrialStore,
+    running_sha256: OnceCell<String>,
+    /// Held while the file is replaced, also by blocking work that outlives its request.
+    installing: Arc<Mutex<()>>,
+    /// Cancelled when a manager asks for a restart.
+    pub restart: CancellationToken,
+}
+
+impl AgentBinary {
+    /// The binary of an agent that was started from the file `started_from`.
+    pub fn for_node(started_from: PathBuf, roots: Roots) -> Self {
+        Self {
+            started_from,
+            trials: TrialStore::new(&roots.root),
+            roots,
+            running_sha256: OnceCell::new(),
+            installing: Arc::default(),
+            restart: CancellationToken::new(),
+        }
+    }
+
+    /// If an upgrade has started this agent, calls off the rollback once the node works.
+    pub fn confirm_upgrade(self: Arc<Self>, vitals: Vitals) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.trials.clone().end_when_ready(vitals).await;
+        })
+    }
+
+    fn path(&self) -> PathBuf {
+        installation::installed_binary(&self.started_from)
+    }
+
+    async fn running_sha256(&self) -> Result<String, ExecutorError> {
+        let checksum = || run_without_retry(|| binaries::sha256_of(Path::new(binaries::RUNNING)));
+        self.running_sha256.get_or_try_init(checksum).await.cloned()
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.trials.is_undecided() || self.trials.is_watched()
+    }
+
+    async fn lock_installation(&self) -> Result<OwnedMutexGuard<()>, ExecutorError> {
+        let guard = self.installing.clone().lock_owned().await;
+        if self.is_on_trial() {
+            return Err(ExecutorError::Fatal("an earlier upgrade of this node is still in progress".to_owned()));
+        }
+        Ok(guard)
+    }
+}
+
+#[async_trait]
+impl Upgrader for AgentBinary {
+    async fn status(&self) -> Result<BinaryStatus, ExecutorError> {
+        let (path, running_sha256) = (self.path(), self.running_sha256().await?);
+        let is_packaged = binaries::is_packaged(&path);
+        let installed_sha256 = match self.is_restart_pending() {
+            // A file that is missing is replaced like any other.
+            true => run_without_retry(move || binaries::sha256_of(&path)).await.unwrap_or_default(),
+            false => running_sha256.clone(),
+        };
+        Ok(BinaryStatus {
+            version: crate::VERSION.to_owned(),
+            architecture: std::env::consts::ARCH.to_owned(),
+            running_sha256,
+            installed_sha256,
+            is_packaged,
+            is_connected: false,
+        })
+    }
+
+    async fn rollback(&self) -> Result<Rollback, ExecutorError> {
+        let running_sha256 = self.running_sha256().await?;
+        if self.is_on_trial() {
+            return Ok(Rollback::Armed);
+        }
+        // The record of another version may have another format.
+        Ok(match self.trials.load_failed() {
+            Ok(Some(trial)) if trial.old_sha256 == running_sha256 && !self.is_restart_pending() => {
+                Rollback::Performed(trial.failure.unwrap_or_else(|| "the new agent did not come up".to_owned()))
+            }
+            _ => Rollback::Available,
+        })
+    }
+
+    fn is_restart_pending(&self) -> bool {
+        !binaries::is_running(&self.path())
+    }
+
+    async fn install(&self, sha256: &str, content: BoxStream<'static, Bytes>) -> Result<(), ExecutorError> {
+        let (guard, path) = (self.lock_installation().await?, self.path());
+        if binaries::is_packaged(&path) {
+            return Err(ExecutorError::Fatal(format!("a package owns {}: upgrade it with apt or dnf", path.display())));
+        }
+        let staged = StagedFile::beside(&path, ".skep.upgrade").map_err(to_executor_error)?;
+        let received = receive_binary_file(&staged.0, content).await;
+        let actual = received.map_err(Error::file("write", &staged.0)).map_err(to_executor_error)?;
+        if actual != sha256 {
+            return Err(ExecutorError::Fatal(format!("wrong checksum: received {actual}, expected {sha256}")));
+        }
+        run_without_retry(move || {
+            let _guard = guard;
+            require_runnable(&staged.0)?;
+            binaries::keep_running(&path)?;
+            staged.rename_to(&path)
+        })
+        .await
+    }
+
+    async fn restart(&self) -> Result<(), ExecutorError> {
+        self.restart_within(DEFAULT_TRIAL_LIMIT).await
+    }
+
+    async fn restart_within(&self, limit: Duration) -> Result<(), ExecutorError> {
+        let (guard, old_sha256) = (self.lock_installation().await?, self.running_sha256().await?);
+        let (path, roots, restart) = (self.path(), self.roots.clone(), self.restart.clone());
+        run_without_retry(move || {
+            let _guard = guard;
+            require_runnable(&path)?;
+            let trial = describe_trial(path, old_sha256, limit)?;
+            begin_trial(&trial, &roots).map(|()| restart.cancel()).map_err(|error| abort_trial(&trial, &roots, error))
+        })
+        .await
+    }
+}
+
+fn require_runnable(binary: &Path) -> Result<()> {
+    let version = program::run(binary, &["--version"], PROGRAM_TIMEOUT);
+    version.map(drop).map_err(|error| error.because("the new binary does not run, so the old agent keeps running"))
+}
+
+fn describe_trial(binary: PathBuf, old_sha256: String, limit: Duration) -> Result<Trial> {
+    let pid = std::process::id().cast_signed();
+    Ok(Trial {
+        new_sha256: binaries::sha256_of(&binary)?,
+        binary,
+        old_sha256,
+        limit,
+        pid,
+        start_ticks: procfs::start_ticks(pid).ok_or_else(|| failure("cannot read /proc/self/stat"))?,
+        boot_id: procfs::boot_id(),
+        arguments: process_arguments()?,
+        failure: None,
+    })
+}
+
+fn process_arguments() -> Result<Vec<OsString>> {
+    let path = Path::new("/proc/self/cmdline");
+    let line = fs::read(path).map_err(Error::file("read", path))?;
+    let arguments = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0);
+    Ok(arguments.skip(1).map(|argument| OsStr::from_bytes(argument).to_owned()).collect())
+}
+
+/// The watchdog runs before the new binary changes any unit.
+fn begin_trial(trial: &Trial, roots: &Roots) -> Result<()> {
+    let (store, previous) = (TrialStore::new(&roots.root), installation::previous_binary(&trial.binary));
+    binaries::keep_running(&trial.binary)?;
+    // systemd would not say why it cannot execute the copy.
+    program::run(&previous, &["--version"], PROGRAM_TIMEOUT)?;
+    store.begin(trial)?;
+    Supervisor::of_this_process().start_watchdog(&previous, roots)?;
+    if !wait_until(PROGRAM_TIMEOUT, || store.is_watched()) {
+        return Err(failure("the upgrade's watchdog does not start: see the node's log"));
+    }
+    // An installer that hangs is killed before the watchdog needs its lock.
+    binaries::refresh_installation(&trial.binary, trial.limit / 4 * 3)
+}
+
+/// Undoes [`begin_trial`], and adds the node's state to its error.
+fn abort_trial(trial: &Trial, roots: &Roots, error: Error) -> Error {
+    let restored = match binaries::is_packaged(&trial.binary) {
+        true => skep_common::files::remove_file(&installation::previous_binary(&trial.binary)).map_err(Error::from),
+        false => binaries::restore_running(&trial.binary),
+    };
+    let cancelled = cancel_upgrade_rollback(&roots.root);
+    match restored.and(cancelled).and(Supervisor::of_this_process().remove_watchdog()) {
+        Ok(()) => error.because("the old agent keeps running"),
+        Err(undo) => {
+            error.because(format!("the old agent keeps running, but its files were not restored ({})", chain_of(&undo)))
+        }
+    }
+}
+
+/// Writes an executable file durably, and returns its checksum.
+async fn receive_binary_file(path: &Path, mut content: BoxStream<'static, Bytes>) -> io::Result<String> {
+    use std::os::unix::fs::PermissionsExt;
+
+    let (mut file, mut hasher, mut size) = (tokio::fs::File::create(path).await?, Sha256::new(), 0);
+    while let Some(chunk) = tokio::time::timeout(CHUNK_TIMEOUT, content.next()).await? {
+        size += chunk.len() as u64;
+        if size > BINARY_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        hasher.update(&chunk);
+        file.write_all(&chunk).await?;
+    }
+    file.flush().await?;
+    file.set_permissions(fs::Permissions::from_mode(0o755)).await?;
+    file.sync_all().await?;
+    // Closed now: a file that is open for writing cannot be executed.
+    drop(file.into_std().await);
+    Ok(binaries::finalize_hex_digest(hasher))
+}
+
+/// Blocks until `condition` holds, and returns whether it did within `limit`.
+fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while !condition() {
+        if start.elapsed() >= limit {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
+
+/// Runs `work` on the blocking pool, and reports each of its errors as fatal.
+async fn run_without_retry<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T, ExecutorError> {
+    run_on_blocking_pool(move || work().map_err(to_executor_error)).await
+}
+
+fn failure(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Internal, message)
+}
+
+fn to_executor_error(error: Error) -> ExecutorError {
+    ExecutorError::Fatal(chain_of(&error))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_binary_that_is_truncated_or_does_not_run_replaces_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("skep");
+        fs::write(&path, "old").unwrap();
+        let binary = AgentBinary::for_node(path.clone(), Roots { root: directory.path().into(), ..Roots::default() });
+        let install = async |checksum_of: &'static str, content: &'static str| {
+            let sha256 = skep_image::Digest::of(checksum_of.as_bytes()).hex();
+            binary
+                .install(&sha256, stream::iter([Bytes::from(content)]).boxed())
+                .await
+                .map_err(|error| error.to_string())
+        };
+        let (works, fails) = ("#!/bin/sh\nexit 0\n", "#!/bin/sh\nexit 3\n");
+        assert!(install(works, "#!/bin/sh\n").await.unwrap_err().contains("wrong checksum"));
+        assert!(install(fails, fails).await.unwrap_err().contains("exit status: 3"));
+        assert_eq!(fs::read_to_string(&path).unwrap(), "old");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+        install(works, works).await.unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), works);
+    }
+}

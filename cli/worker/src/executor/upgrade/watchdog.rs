@@ -1,0 +1,104 @@
+//! `__watchdog MODE ROOT RUN_ROOT`: a process of the old binary that restores it if the new agent fails its trial.
+//!
+//! It may be killed at any point; the next one continues from the trial's record.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use skep_base::error::{Error, Result};
+use skep_common::files::{self, FileLock};
+use skep_common::human::ellipsis;
+use skep_common::procfs;
+use skep_runtime::Roots;
+use skep_runtime::kernel::cgroup;
+
+use super::supervisor::Supervisor;
+use super::trial::{Trial, TrialStore};
+use super::{MESSAGE_CHARS_MAX, binaries, program, wait_until};
+use crate::installation;
+
+pub(super) const COMMAND: &str = "__watchdog";
+/// The mode under systemd.
+pub(super) const UNIT: &str = "unit";
+/// The mode that only starts a detached watchdog. The new agent would never reap a child of the old one.
+pub(super) const LAUNCH: &str = "launch";
+const DETACHED: &str = "detached";
+
+pub(super) fn command(binary: &Path, mode: &str, roots: &Roots) -> Command {
+    let mut command = Command::new(binary);
+    command.args([COMMAND, mode]).arg(&roots.root).arg(&roots.run_root);
+    command
+}
+
+/// Runs the watchdog process, which restores the old binary if the upgraded agent does not come up.
+///
+/// # Errors
+/// The arguments are not those that the agent passes, or the rollback fails.
+pub fn run_process(arguments: &[OsString]) -> Result<()> {
+    let usage = || Error::bad_argument("only the agent starts this command");
+    let [mode, root, run_root] = arguments else { return Err(usage()) };
+    let roots = Roots { root: root.into(), run_root: run_root.into(), ..Roots::default() };
+    match mode.to_str() {
+        Some(UNIT) => run(Supervisor::Systemd, &roots),
+        Some(LAUNCH) => program::spawn(&mut command(Path::new(binaries::RUNNING), DETACHED, &roots)).map(drop),
+        Some(DETACHED) => {
+            nix::unistd::setsid().ok();
+            cgroup::leave_callers_unit();
+            run(Supervisor::Other, &roots)
+        }
+        _ => Err(usage()),
+    }
+}
+
+fn run(supervisor: Supervisor, roots: &Roots) -> Result<()> {
+    let store = TrialStore::new(&roots.root);
+    let _lock = match FileLock::exclusive(&store.lock_path()) {
+        // The node has left its swarm.
+        Err(error) if error.is_not_found() => return supervisor.remove_watchdog(),
+        lock => lock?,
+    };
+    let mut binary: Option<PathBuf> = None;
+    if let Some(trial) = store.load_undecided()? {
+        binary = Some(trial.binary.clone());
+        if let Some(reason) = wait_for_failure(supervisor, &store, &trial) {
+            store.fail(trial, reason)?;
+        }
+    }
+    if let Some(trial) = store.load_failed()? {
+        roll_back(supervisor, &trial, roots)?;
+        binary = Some(trial.binary);
+    }
+    supervisor.remove_watchdog()?;
+    // A package's directory keeps no file that the package does not list.
+    if let Some(binary) = binary.filter(|binary| binaries::is_packaged(binary)) {
+        files::remove_file(&installation::previous_binary(&binary))?;
+    }
+    Ok(())
+}
+
+/// Returns why the new agent has failed, or `None` when the trial has ended.
+fn wait_for_failure(supervisor: Supervisor, store: &TrialStore, trial: &Trial) -> Option<String> {
+    if trial.boot_id != procfs::boot_id() {
+        return Some("the host was restarted before the new agent had connected".to_owned());
+    }
+    let reason = match wait_until(trial.limit, || !store.is_undecided() || !trial.is_agent_running()) {
+        _ if !store.is_undecided() => return None,
+        true => "the new agent exited".to_owned(),
+        false => format!("the new agent did not connect to the swarm within {} s", trial.limit.as_secs()),
+    };
+    Some(match supervisor.last_log_line(trial.pid) {
+        Some(line) => format!("{reason} (last log line: {})", ellipsis(&line, MESSAGE_CHARS_MAX)),
+        None => reason,
+    })
+}
+
+fn roll_back(supervisor: Supervisor, trial: &Trial, roots: &Roots) -> Result<()> {
+    let is_from_trial = |sha256: String| sha256 == trial.new_sha256 || sha256 == trial.old_sha256;
+    if !trial.binary.exists() || !is_from_trial(binaries::sha256_of(&trial.binary)?) {
+        tracing::warn!("no rollback: {} was replaced or removed during the upgrade", trial.binary.display());
+        return Ok(());
+    }
+    binaries::restore_running(&trial.binary)?;
+    supervisor.restart_agent(trial, roots)
+}

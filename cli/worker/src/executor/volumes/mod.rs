@@ -1,0 +1,253 @@
+//! Runs the steps of volume moves, backups and restores on this node, one at a time for each operation.
+//!
+//! A deposed leader's step can arrive at any time. It waits for the operation's current step, and the state on disk then makes it
+//! a repetition, a no-op or a refusal.
+
+pub(super) mod probe;
+mod steps;
+mod transfer;
+mod verify;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::future::join_all;
+use skep_base::error::{Error, chain_of};
+use skep_cluster::api::{VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult};
+use skep_cluster::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
+use skep_runtime::OperationEnd;
+use skep_volumes::{Access, Pass, Progress};
+use tokio_util::sync::CancellationToken;
+
+use self::steps::Step;
+use self::transfer::Offer;
+use super::{ExecutorState, from_runtime_error, run_on_own_thread};
+
+/// How long a move waits for images before it leaves the pull to the task.
+const PULL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long leaving the swarm waits for cancelled steps.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// This node's volumes, for the swarm.
+pub(super) struct NodeVolumes {
+    machine: Arc<ExecutorState>,
+    operations: Mutex<HashMap<String, Arc<ActiveOperation>>>,
+}
+
+/// An operation that has a step in progress or an offer.
+#[derive(Default)]
+struct ActiveOperation {
+    /// Held until a step's last thread has finished, which can be after its future was dropped.
+    step_lock: Arc<tokio::sync::Mutex<()>>,
+    ended: CancellationToken,
+    offer: Mutex<Option<Offer>>,
+}
+
+impl ActiveOperation {
+    fn lock_offer(&self) -> MutexGuard<'_, Option<Offer>> {
+        self.offer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Cancels its steps and transfers.
+    fn cancel(&self) {
+        self.ended.cancel();
+        *self.lock_offer() = None;
+    }
+}
+
+/// Tells the threads of a step or a transfer to stop when its owner is dropped.
+struct CancelOnDrop(Progress);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancelled.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Unlike for a task, a file error is fatal: retrying on a full disk would keep the tasks stopped.
+fn to_step_error(error: Error) -> ExecutorError {
+    match error.kind().is_retryable() {
+        true => ExecutorError::Temporary(chain_of(&error)),
+        false => ExecutorError::Fatal(chain_of(&error)),
+    }
+}
+
+impl NodeVolumes {
+    pub(super) fn new(machine: Arc<ExecutorState>) -> Self {
+        let volumes = machine.runtime.volumes();
+        volumes.reserve_space();
+        // Without a thread, the end of the next operation does it.
+        std::thread::Builder::new()
+            .name("volume-cleanup".to_owned())
+            .spawn(move || volumes.remove_operation_leftovers())
+            .ok();
+        Self { machine, operations: Mutex::default() }
+    }
+
+    /// Releases every operation, because this node is leaving the swarm. Failures are logged.
+    pub(super) async fn release_all(&self) {
+        let active = self.lock_operations().clone();
+        active.values().for_each(|operation| operation.cancel());
+        let idle = join_all(active.values().map(|operation| operation.step_lock.lock()));
+        // The tombstones keep a step that is stuck from locking or installing anything later.
+        let _idle = tokio::time::timeout(LEAVE_TIMEOUT, idle).await;
+        let (volumes, active_ids) = (self.machine.runtime.volumes(), Vec::from_iter(active.keys().cloned()));
+        let released = run_on_own_thread(move || {
+            let mut ids = volumes.unfinished_operations().map_err(from_runtime_error)?;
+            ids.extend(active_ids);
+            let results: Vec<_> = ids.iter().map(|id| volumes.operation(id)?.end(OperationEnd::Release)).collect();
+            results.into_iter().try_for_each(|result| result.map(drop)).map_err(from_runtime_error)
+        });
+        if let Err(error) = released.await {
+            tracing::warn!(%error, "cannot release all volumes; use `skep volume unlock` on those that stay locked");
+        }
+    }
+
+    fn lock_operations(&self) -> MutexGuard<'_, HashMap<String, Arc<ActiveOperation>>> {
+        let mut operations = self.operations.lock().unwrap_or_else(PoisonError::into_inner);
+        operations.retain(|_, operation| Arc::strong_count(operation) > 1 || operation.lock_offer().is_some());
+        operations
+    }
+
+    /// Steps without an operation ID, such as a probe, do not wait for each other.
+    fn active_operation(&self, id: &str) -> Arc<ActiveOperation> {
+        if id.is_empty() {
+            Arc::default()
+        } else {
+            Arc::clone(self.lock_operations().entry(id.to_owned()).or_default())
+        }
+    }
+
+    /// Waits for the operation's previous step.
+    async fn begin_step(&self, active: &Arc<ActiveOperation>, request: &VolumeStep, progress: &Progress) -> Arc<Step> {
+        let guard = Arc::clone(&active.step_lock).lock_owned().await;
+        let repository = request.repository.clone().unwrap_or_default();
+        let operation: VolumeOperation = request.operation.clone().unwrap_or_default();
+        Arc::new(Step {
+            runtime: self.machine.runtime.clone(),
+            policy: operation.backup.clone().unwrap_or_default(),
+            operation,
+            details: request.details.clone().unwrap_or_default(),
+            writer: request.writer.clone(),
+            is_read_only: request.is_read_only,
+            access: Access { url: repository.url, password: repository.password, credentials: repository.credentials },
+            progress: progress.clone(),
+            _guard: guard,
+            active: Arc::clone(active),
+        })
+    }
+
+    async fn execute(
+        &self,
+        step: &Arc<Step>,
+        request: &VolumeStep,
+        source: &dyn VolumeSource,
+    ) -> Result<VolumeStepResult, ExecutorError> {
+        let work = match request.action() {
+            VolumeAction::Probe => {
+                let request = request.clone();
+                return step.run_on_thread(move |step| probe::run(&step.runtime, &request)).await;
+            }
+            VolumeAction::Offer => Step::offer,
+            VolumeAction::Lock => Step::lock,
+            VolumeAction::Install => Step::install,
+            VolumeAction::Stage => Step::stage,
+            VolumeAction::BackUp => Step::back_up,
+            VolumeAction::Download => Step::download,
+            VolumeAction::OpenRepository => Step::open_repository,
+            VolumeAction::ListSnapshots => Step::list_snapshots,
+            VolumeAction::RemoveSnapshots => {
+                let removal = request.removal.clone().unwrap_or_default();
+                return step.run_on_thread(move |step| step.remove_snapshots(&removal)).await;
+            }
+            VolumeAction::Prune => Step::prune,
+            VolumeAction::Check => Step::check,
+            VolumeAction::Verify => return verify::run(&self.machine, step, request).await,
+            VolumeAction::BackUpSwarm => return step.back_up_swarm().await,
+            VolumeAction::Receive => {
+                let pulls = async {
+                    if matches!(step.pass(), Pass::Live) {
+                        tokio::time::timeout(PULL_TIMEOUT, self.pull_images(request)).await.ok();
+                    }
+                    Ok(())
+                };
+                tokio::try_join!(transfer::receive_volumes(step, source), pulls)?;
+                return Ok(VolumeStepResult::default());
+            }
+            _ => {
+                let action = request.action;
+                return Err(ExecutorError::Fatal(format!(
+                    "this node does not support volume action {action}: upgrade it"
+                )));
+            }
+        };
+        step.run_on_thread(work).await
+    }
+
+    async fn pull_images(&self, request: &VolumeStep) {
+        for (image, registry_auth) in &request.images {
+            if let Err(error) = self.machine.pulls.ensure_image(image, registry_auth).await {
+                tracing::warn!(image, %error, "cannot pull the image ahead of a volume move");
+            }
+        }
+    }
+}
+
+fn to_operation_end(action: VolumeAction) -> Option<OperationEnd> {
+    match action {
+        VolumeAction::Release => Some(OperationEnd::Release),
+        VolumeAction::DeleteSource => Some(OperationEnd::DeleteSource),
+        VolumeAction::KeepSource => Some(OperationEnd::KeepSource),
+        VolumeAction::Discard => Some(OperationEnd::Discard),
+        _ => None,
+    }
+}
+
+#[async_trait]
+impl VolumeHost for NodeVolumes {
+    async fn run_step(
+        &self,
+        request: VolumeStep,
+        source: Arc<dyn VolumeSource>,
+        bytes: Arc<AtomicU64>,
+    ) -> Result<VolumeStepResult, ExecutorError> {
+        let id = request.operation.as_ref().map_or("", |operation| operation.id.as_str());
+        let active = self.active_operation(id);
+        let progress = CancelOnDrop(Progress { bytes, cancelled: Arc::default() });
+        if let Some(end) = to_operation_end(request.action()) {
+            let operation = self.machine.runtime.volumes().operation(id).map_err(from_runtime_error)?;
+            active.cancel();
+            let step = self.begin_step(&active, &request, &progress.0).await;
+            // Always worth repeating: a volume may still be locked.
+            let ended = step.run_on_thread(move |step| step.end(&operation, end)).await;
+            return ended.map_err(|error| ExecutorError::Temporary(error.to_string()));
+        }
+        let work = async {
+            let machine = Arc::clone(&self.machine);
+            run_on_own_thread(move || machine.run_if_still_in_swarm(|| Ok(()))).await?;
+            let step = self.begin_step(&active, &request, &progress.0).await;
+            self.execute(&step, &request, source.as_ref()).await
+        };
+        tokio::select! {
+            biased;
+            () = active.ended.cancelled() => Err(ExecutorError::Fatal(format!("volume operation {id} has ended on this node"))),
+            result = work => result,
+        }
+    }
+
+    async fn open_transfer(
+        &self,
+        operation_id: &str,
+        volume: &str,
+        caller: &str,
+    ) -> Result<Box<dyn Duplex>, ExecutorError> {
+        let active = self.active_operation(operation_id);
+        transfer::start_sending(self.machine.runtime.volumes(), &active, operation_id, volume, caller).await
+    }
+}
+
+#[cfg(test)]
+mod tests;

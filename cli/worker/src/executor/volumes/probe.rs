@@ -1,0 +1,179 @@
+//! Compares this node's volumes with what the swarm expects, before a task starts and for the leader's probes.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use jiff::Timestamp;
+use skep_base::error::{Error, Result, chain_of};
+use skep_base::host::hostname;
+use skep_cluster::api::{
+    DataFinding, DataIdentity, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult, VolumeSurvey,
+};
+use skep_cluster::data_guard::{self, LocalData};
+use skep_cluster::executor::ExecutorError;
+use skep_cluster::model::{Task, TaskCause};
+use skep_runtime::config::MountType;
+use skep_runtime::{Runtime, Volume};
+
+use crate::volume_data::identity;
+use crate::volume_data::marks::Mark;
+
+/// Of a container whose end was noticed only after a reboot.
+const EXIT_CODE_LOST: i32 = 255;
+
+/// The PROBE step. A volume that cannot be examined gets no finding.
+pub(super) fn run(runtime: &Runtime, step: &VolumeStep) -> Result<VolumeStepResult> {
+    let mut result = VolumeStepResult::default();
+    let Some(probe) = &step.probe else {
+        // A leader of 0.2.0 asks only which volumes exist.
+        for name in step.operation.iter().flat_map(|operation| &operation.volumes) {
+            result.volumes.extend(find_volume(runtime, name)?.map(|volume| volume.name));
+        }
+        return Ok(result);
+    };
+    let mut findings = DataProbeResult::default();
+    for (name, request) in &probe.volumes {
+        match probe_volume(runtime, name, request) {
+            Ok(finding) => _ = findings.volumes.insert(name.clone(), finding),
+            Err(error) => tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume"),
+        }
+    }
+    match probe.survey.as_ref().map(|survey| survey_volumes(runtime, survey)).transpose() {
+        Ok(protected) => findings.protected = protected.unwrap_or_default(),
+        Err(error) => tracing::warn!(error = chain_of(&error), "cannot list the volumes"),
+    }
+    Ok(VolumeStepResult { probe: Some(findings), ..result })
+}
+
+/// Marks the volumes of jobs, and returns the readable identities of the volumes that are kept for services.
+fn survey_volumes(runtime: &Runtime, survey: &VolumeSurvey) -> Result<BTreeMap<String, DataIdentity>> {
+    let mut protected = BTreeMap::new();
+    for volume in runtime.volumes().list()? {
+        Mark::Job.write_or_log(&volume, survey.jobs.get(&volume.name).map_or("", String::as_str));
+        if Mark::KeptFor.read(&volume).is_ok_and(|reason| !reason.is_empty())
+            && let Ok(Some(identity)) = identity::read(&runtime.volumes(), &volume.name)
+        {
+            protected.insert(volume.name, identity);
+        }
+    }
+    Ok(protected)
+}
+
+fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
+    if let Some(volume) = find_volume(runtime, name)? {
+        Mark::KeptFor.write_or_log(&volume, &request.kept_for);
+    }
+    // A full disk can still report its data.
+    examine(runtime, name, request)
+        .or_else(|_| examine(runtime, name, &VolumeProbe { raises_generation: false, ..request.clone() }))
+}
+
+/// Fails with a temporary error, which uses no restart attempt, while a volume lacks the data that the task expects.
+pub(in crate::executor) fn check_task_data(
+    runtime: &Runtime,
+    task: &Task,
+    set_cause: impl FnOnce(TaskCause),
+) -> Result<(), ExecutorError> {
+    let expectations = data_guard::expectations(task).map_err(|error| ExecutorError::Temporary(error.to_string()))?;
+    for (name, expected) in expectations {
+        let rule = expected.rule();
+        let finding = examine(runtime, &name, &VolumeProbe { expected: Some(expected), ..VolumeProbe::default() })
+            .map_err(|error| ExecutorError::Temporary(format!("cannot examine volume {name}: {}", chain_of(&error))))?;
+        if data_guard::blocks(rule, finding.problem())
+            && let Some(reason) = data_guard::describe(finding.problem(), &name, &hostname())
+        {
+            set_cause(TaskCause::data_unavailable(&name));
+            return Err(ExecutorError::Temporary(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses volumes whose files have vanished. Their snapshots would displace those of the data, whose ID they still have.
+pub(super) fn check_not_emptied(runtime: &Runtime, names: &[String]) -> Result<()> {
+    for name in names {
+        if read_local_data(runtime, name)?.is_some_and(|local| local.is_emptied) {
+            return Err(Error::conflict(
+                data_guard::describe(DataProblem::Emptied, name, &hostname()).unwrap_or_default(),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Records whether a container that has exited left files in a volume. Once the container is removed, nothing else shows that.
+pub(in crate::executor) fn record_files_after_exit(runtime: &Runtime, mount: &MountType) {
+    if let MountType::Volume { name, .. } = mount
+        && let Err(error) = read_local_data(runtime, name)
+    {
+        tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume");
+    }
+}
+
+/// Any change of the identity is on disk when this returns.
+fn examine(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
+    let Some(before) = read_local_data(runtime, name)? else {
+        return Ok(DataFinding { identity: None, problem: DataProblem::Missing.into() });
+    };
+    let (mut local, new_id) = (before.clone(), identity::new_id());
+    let mut problem = data_guard::probe(request, Some(&mut local), &new_id);
+    if local.identity != before.identity {
+        // Again under the lock: a backup or a restore may have changed it.
+        local.identity = identity::update(&runtime.volumes(), name, |stored| {
+            let mut current = LocalData::new(stored.clone(), before.is_emptied && *stored == before.identity);
+            problem = data_guard::probe(request, Some(&mut current), &new_id);
+            *stored = current.identity;
+        })?;
+    }
+    Ok(DataFinding { identity: Some(local.identity), problem: problem.into() })
+}
+
+fn find_volume(runtime: &Runtime, name: &str) -> Result<Option<Volume>> {
+    match runtime.volumes().get(name) {
+        Err(error) if error.is_not_found() => Ok(None),
+        volume => Ok(Some(volume?)),
+    }
+}
+
+/// Also keeps [`Mark::HasFiles`] up to date.
+fn read_local_data(runtime: &Runtime, name: &str) -> Result<Option<LocalData>> {
+    let Some(volume) = find_volume(runtime, name)? else { return Ok(None) };
+    let Some(identity) = identity::read(&runtime.volumes(), name)? else { return Ok(None) };
+    // Such a volume's files are mounted only while it is in use.
+    if volume.anonymous || volume.options.contains_key("device") {
+        return Ok(Some(LocalData::new(identity, false)));
+    }
+    let has_files = has_files(&volume)?;
+    let is_emptied =
+        !has_files && Mark::HasFiles.read(&volume)? == identity.id && !was_emptied_by_container(runtime, &volume)?;
+    if !is_emptied {
+        Mark::HasFiles.write_or_log(&volume, if has_files { &identity.id } else { "" });
+    }
+    Ok(Some(LocalData::new(identity, is_emptied)))
+}
+
+fn has_files(volume: &Volume) -> Result<bool> {
+    match fs::read_dir(&volume.mountpoint) {
+        Ok(mut entries) => Ok(entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found"))),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::file("read", &volume.mountpoint)(error)),
+    }
+}
+
+/// Whether the directory last changed during the life of a container that mounts it. Programs may empty a queue or remove a socket.
+fn was_emptied_by_container(runtime: &Runtime, volume: &Volume) -> Result<bool> {
+    let modified = fs::metadata(&volume.mountpoint).and_then(|metadata| metadata.modified());
+    let Some(changed) = modified.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };
+    let is_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if *name == volume.name);
+    let mut users = runtime.list(true)?.into_iter().filter(|it| it.mounts.iter().any(|mount| is_volume(&mount.kind)));
+    Ok(users.any(|container| {
+        let state = &container.state;
+        // After a reboot or the loss of the shim, `finished_at` is only the time at which the end was noticed.
+        let end = state.finished_at.filter(|_| state.exit_code != EXIT_CODE_LOST && state.error.is_empty());
+        // Such a container is listed as active while another thread or process repairs it.
+        let is_running = state.status.is_active()
+            && state.boot_id == skep_common::procfs::boot_id()
+            && state.shim.is_some_and(|shim| shim.is_alive());
+        container.created <= changed && (is_running || end.is_some_and(|end| changed <= end))
+    }))
+}

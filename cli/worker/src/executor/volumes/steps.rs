@@ -1,0 +1,271 @@
+//! What each step of a volume operation does on this node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::TryStreamExt;
+use skep_base::error::{Error, Result, chain_of};
+use skep_cluster::api::{
+    self, BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OperationDetails, RestoreItem, SaveSnapshotRequest,
+    VolumePhase, VolumeStepResult,
+};
+use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_cluster::client::Client;
+use skep_cluster::executor::ExecutorError;
+use skep_cluster::{backup, node};
+use skep_runtime::{OperationEnd, Runtime, VolumeOperation};
+use skep_volumes::{Access, Pass, Progress};
+use tokio::sync::OwnedMutexGuard;
+
+use super::transfer::Offer;
+use super::{ActiveOperation, to_step_error};
+use crate::executor::run_on_own_thread;
+use crate::volume_data::backup::Backup;
+use crate::volume_data::hooks::HookTarget;
+use crate::volume_data::repository::{Listing, RepositoryClient};
+use crate::volume_data::restore::{self, Destination};
+use crate::volume_data::swarm_state::SwarmState;
+use crate::volume_data::{identity, now_ns};
+
+/// A step in progress. No other step of its operation runs while this exists.
+pub(super) struct Step {
+    pub(super) runtime: Runtime,
+    pub(super) operation: api::VolumeOperation,
+    /// Empty while a manager runs release 0.2.0.
+    pub(super) details: OperationDetails,
+    /// Absent if the leader runs release 0.2.0.
+    pub(super) writer: Option<BackupWriter>,
+    pub(super) is_read_only: bool,
+    pub(super) policy: BackupPolicy,
+    pub(super) access: Access,
+    pub(super) progress: Progress,
+    pub(super) _guard: OwnedMutexGuard<()>,
+    pub(super) active: Arc<ActiveOperation>,
+}
+
+impl Step {
+    /// Runs `work` on a thread that keeps the step alive, even if the future is dropped.
+    pub(super) async fn run_on_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T, ExecutorError> {
+        let step = Arc::clone(self);
+        run_on_own_thread(move || work(&step).map_err(to_step_error)).await
+    }
+
+    pub(super) fn pass(&self) -> Pass {
+        if self.operation.phase() == VolumePhase::Finalizing { Pass::Final } else { Pass::Live }
+    }
+
+    /// The operation's state on this node. Fails if it has ended.
+    pub(super) fn open_operation(&self) -> Result<VolumeOperation> {
+        let operation = self.runtime.volumes().operation(&self.operation.id)?;
+        operation.check_not_ended()?;
+        Ok(operation)
+    }
+
+    pub(super) fn offer(&self) -> Result<VolumeStepResult> {
+        let operation = self.open_operation()?;
+        self.operation.volumes.iter().try_for_each(|name| operation.check_movable(name))?;
+        let mut offer = self.active.lock_offer();
+        if !self.active.ended.is_cancelled() {
+            offer.get_or_insert_with(Offer::default).allow(&self.operation);
+        }
+        Ok(VolumeStepResult::default())
+    }
+
+    pub(super) fn lock(&self) -> Result<VolumeStepResult> {
+        let operation = self.open_operation()?;
+        self.operation.volumes.iter().try_for_each(|name| operation.lock(name))?;
+        Ok(VolumeStepResult::default())
+    }
+
+    pub(super) fn install(&self) -> Result<VolumeStepResult> {
+        let api::VolumeOperation { volumes: names, replace, .. } = &self.operation;
+        let notes = restore::install(&self.runtime.volumes(), &self.open_operation()?, names, *replace)?;
+        Ok(VolumeStepResult { note: notes.join("; "), identities: self.identities()?, ..VolumeStepResult::default() })
+    }
+
+    pub(super) fn end(&self, operation: &VolumeOperation, end: OperationEnd) -> Result<VolumeStepResult> {
+        let mut notes = Vec::new();
+        if !self.policy.post_hook.is_empty() {
+            // First, because the copy may have filled the disk on which the hook's task has to start.
+            self.operation.volumes.iter().try_for_each(|name| operation.staging(name)?.remove())?;
+            let hook = self.backup(operation).run_post_hook_if_due();
+            notes.extend(hook.err().map(|error| chain_of(&error)));
+        }
+        notes.extend(operation.end(end)?.iter().map(|name| format!("the source is kept as volume {name}")));
+        self.runtime.volumes().remove_operation_leftovers();
+        Ok(VolumeStepResult { note: notes.join("; "), ..VolumeStepResult::default() })
+    }
+
+    pub(super) fn stage(&self) -> Result<VolumeStepResult> {
+        super::probe::check_not_emptied(&self.runtime, &self.operation.volumes)?;
+        self.backup(&self.open_operation()?).stage(self.pass())?;
+        Ok(VolumeStepResult::default())
+    }
+
+    pub(super) fn back_up(&self) -> Result<VolumeStepResult> {
+        super::probe::check_not_emptied(&self.runtime, &self.operation.volumes)?;
+        let operation = self.open_operation()?;
+        let saved = self.save(|repository, request| self.backup(&operation).save(repository, request))?;
+        Ok(VolumeStepResult { identities: self.identities()?, ..saved })
+    }
+
+    pub(super) fn download(&self) -> Result<VolumeStepResult> {
+        let (operation, replace) = (self.open_operation()?, self.operation.replace);
+        let (mut entries, mut pending, mut notes) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for name in &self.operation.volumes {
+            let destination = Destination::new(self.runtime.volumes(), &operation, name, replace)?;
+            if let Some(entry) = destination.downloaded()? {
+                entries.insert(name, entry);
+            } else {
+                destination.staging.check_installable(replace)?;
+                pending.push((name, destination));
+            }
+        }
+        if !pending.is_empty() {
+            let mut repository = self.repository()?;
+            let listing = repository.list()?;
+            for (name, destination) in pending {
+                let item = match self.details.items.iter().find(|item| item.volume == *name) {
+                    Some(item) => item.clone(),
+                    None => self.choose_item(&mut repository, &listing, &mut notes)?,
+                };
+                entries.insert(name, destination.download(&mut repository, &listing.entries, &item)?);
+            }
+            notes.extend(listing.note);
+        }
+        let entries = self.operation.volumes.iter().filter_map(|name| entries.remove(name)).collect();
+        Ok(VolumeStepResult { note: notes.join("; "), ..to_entries_result(entries) })
+    }
+
+    /// Chooses the snapshot for a leader that has not, because a manager runs release 0.2.0.
+    fn choose_item(
+        &self,
+        repository: &mut RepositoryClient,
+        listing: &Listing,
+        notes: &mut Vec<String>,
+    ) -> Result<RestoreItem> {
+        let api::VolumeOperation { snapshot: at, snapshot_volume, snapshot_host: host, series, .. } = &self.operation;
+        let [name] = &self.operation.volumes[..] else {
+            return Err(Error::bad_argument("a restore of several volumes needs a snapshot for each"));
+        };
+        let volume = if snapshot_volume.is_empty() { name } else { snapshot_volume };
+        let mut entries = listing.entries.clone();
+        // This node's volume may be another replica's.
+        entries.retain(|entry| series.is_empty() || entry.id == *at || Snapshot::parse(entry).series() == series);
+        let (current, writer) = (identity::read_unless_damaged(&self.runtime.volumes(), volume)?, self.writer());
+        let (current, writer) = (current.as_ref(), Some(&writer));
+        let query = RestoreQuery { volume, at, host, current, writer, is_single_volume: true, ..Default::default() };
+        let mut selection = repository.select(&Listing { entries, note: None }, &query)?;
+        notes.append(&mut selection.notes);
+        if selection.entries.iter().any(|entry| Snapshot::parse(entry).members().len() > 1) {
+            notes.push(format!("the volumes that were saved together with {volume} are not restored"));
+        }
+        Ok(RestoreItem {
+            volume: name.clone(),
+            snapshot: selection.entries.pop(),
+            is_fork: name != volume,
+            replaces: None,
+        })
+    }
+
+    pub(super) fn open_repository(&self) -> Result<VolumeStepResult> {
+        RepositoryClient::open_or_create(&self.access, &self.progress)?;
+        Ok(VolumeStepResult::default())
+    }
+
+    pub(super) fn list_snapshots(&self) -> Result<VolumeStepResult> {
+        let Listing { entries, note } = self.repository()?.list()?;
+        Ok(VolumeStepResult { note: note.unwrap_or_default(), ..to_entries_result(entries) })
+    }
+
+    pub(super) fn check(&self) -> Result<VolumeStepResult> {
+        let mut repository = self.repository()?;
+        let check = Some(repository.check(self.details.reads_data)?);
+        Ok(VolumeStepResult { check, entries: repository.list()?.entries, ..VolumeStepResult::default() })
+    }
+
+    pub(super) fn remove_snapshots(&self, removal: &api::SnapshotRemoval) -> Result<VolumeStepResult> {
+        self.repository()?.remove(&self.writer(), removal).map(to_entries_result)
+    }
+
+    pub(super) fn prune(&self) -> Result<VolumeStepResult> {
+        self.repository()?.prune()?;
+        Ok(VolumeStepResult::default())
+    }
+
+    pub(super) async fn back_up_swarm(self: &Arc<Self>) -> Result<VolumeStepResult, ExecutorError> {
+        let state = self.read_swarm_state().await.map_err(to_step_error)?;
+        self.run_on_thread(move |step| {
+            step.save(|repository, request| state.save(&step.runtime.volumes(), repository, request))
+        })
+        .await
+    }
+
+    async fn read_swarm_state(&self) -> Result<SwarmState> {
+        let client = Client::connect(&node::socket_path(&self.runtime.roots().run_root)).await?;
+        let nodes = client.list_nodes(api::ListNodesRequest {}).await?.nodes.into_iter();
+        let nodes = nodes.filter_map(|node| Some((node.description?.hostname, node.meta?.created_at_ns))).collect();
+        let key = backup::new_key();
+        let parts = client.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
+        let content = parts.map_ok(|part| part.data).try_concat().await?;
+        skep_base::blocking::run_blocking(move || {
+            // Verifies that it can be restored.
+            backup::describe(&content, Some(&key))?;
+            Ok(SwarmState { content, key, nodes })
+        })
+        .await
+    }
+
+    pub(super) fn repository(&self) -> Result<RepositoryClient> {
+        Ok(RepositoryClient::open(&self.access, &self.progress)?.with_repairs(!self.is_read_only))
+    }
+
+    fn writer(&self) -> BackupWriter {
+        self.writer.clone().unwrap_or_else(|| identity::host_writer(&self.runtime.volumes()))
+    }
+
+    fn identities(&self) -> Result<BTreeMap<String, DataIdentity>> {
+        let read = |name: &String| Ok((name.clone(), identity::get(&self.runtime.volumes(), name)?));
+        self.operation.volumes.iter().map(read).collect()
+    }
+
+    /// Has `save` write the operation's snapshots.
+    fn save(
+        &self,
+        save: impl FnOnce(&mut RepositoryClient, &BackupRequest<'_>) -> Result<(Selection, u64)>,
+    ) -> Result<VolumeStepResult> {
+        let request = BackupRequest {
+            writer: &self.writer(),
+            policy: &self.policy,
+            other_policies: &self.details.other_policies,
+            volumes: &self.operation.volumes,
+            slots: &self.details.slots,
+            series: &self.operation.series,
+            operation_id: &self.operation.id,
+            set: &identity::new_id(),
+            now_ns: now_ns(),
+        };
+        let (saved, forgotten) = save(&mut self.repository()?, &request)?;
+        Ok(VolumeStepResult { forgotten, note: saved.notes.join("; "), ..to_entries_result(saved.entries) })
+    }
+
+    fn backup<'a>(&'a self, operation: &'a VolumeOperation) -> Backup<'a> {
+        Backup {
+            runtime: &self.runtime,
+            operation,
+            volumes: &self.operation.volumes,
+            expected: &self.details.expected,
+            policy: &self.policy,
+            hook_target: HookTarget::Service(&self.operation.service),
+            progress: &self.progress,
+        }
+    }
+}
+
+pub(super) fn to_entries_result(entries: Vec<CatalogEntry>) -> VolumeStepResult {
+    let snapshots = entries.iter().map(|entry| Snapshot::parse(entry).to_api()).collect();
+    VolumeStepResult { snapshots, entries, ..VolumeStepResult::default() }
+}

@@ -1,0 +1,62 @@
+//! The step that verifies a backup in the image of a service's task.
+
+use std::sync::Arc;
+
+use skep_base::host::hostname;
+use skep_cluster::api::{VolumeStep, VolumeStepResult};
+use skep_cluster::executor::ExecutorError;
+use skep_cluster::model::{Task, blob_references};
+
+use super::steps::{Step, to_entries_result};
+use crate::convert::task_to_container;
+use crate::convert::template::TemplateContext;
+use crate::executor::ExecutorState;
+use crate::executor::controller::{ensure_task_images, split_files_and_variables};
+use crate::volume_data::verify::Verifier;
+
+/// A command that fails is a result with an error, so that its output reaches the user.
+pub(super) async fn run(
+    machine: &ExecutorState,
+    step: &Arc<Step>,
+    request: &VolumeStep,
+) -> Result<VolumeStepResult, ExecutorError> {
+    let task = request.task.clone().ok_or_else(|| ExecutorError::Fatal("the verification has no task".to_owned()))?;
+    let mut task = Task::from(task);
+    task.networks.clear();
+    let template = task_to_container::container_config(&task, &hostname(), |_| None)?;
+    let contents = render_blobs(&task, request)?;
+    let container = &task.spec.container;
+    ensure_task_images(machine, &task, request.images.get(&container.image).unwrap_or(&container.registry_auth))
+        .await?;
+    let verify = move |step: &Step| {
+        let verifier = Verifier {
+            runtime: &step.runtime,
+            operation: &step.open_operation()?,
+            items: &step.details.items,
+            template,
+            contents: &contents,
+            command: &step.details.command,
+            // The leader ends the operation after its timeout.
+            timeout: None,
+            progress: &step.progress,
+        };
+        verifier.run(&mut step.repository()?)
+    };
+    let (code, output) = step.run_on_thread(verify).await?;
+    let last_line = skep_common::human::ellipsis(output.trim().lines().last().unwrap_or("no output"), 200);
+    let error =
+        if code == 0 { String::new() } else { format!("the command failed with exit code {code}: {last_line}") };
+    let entries = step.details.items.iter().filter_map(|item| item.snapshot.clone()).collect();
+    Ok(VolumeStepResult { error, output, ..to_entries_result(entries) })
+}
+
+/// The task's secrets and configs, in the order in which a container's start takes them.
+fn render_blobs(task: &Task, request: &VolumeStep) -> Result<Vec<Vec<u8>>, ExecutorError> {
+    if blob_references(&task.spec.container).count() != request.blobs.len() {
+        return Err(ExecutorError::Fatal("the verification lacks a secret or config of its task".to_owned()));
+    }
+    let blobs = Vec::from_iter(request.blobs.iter().cloned().map(Arc::new));
+    let contents = TemplateContext::new(task, &hostname()).render_secrets_and_configs(task, &blobs);
+    let (files, variables) = split_files_and_variables(task, contents);
+    files.into_iter().chain(variables).collect()
+}

@@ -1,0 +1,46 @@
+//! The worker's side of a swarm node. It runs the node's tasks, networks, HTTP proxy, volume operations and upgrades.
+//!
+//! ```text
+//! skep_cluster's agent ── Executor ──→ NodeExecutor ──→ runtime, image, net
+//!                                           └── EngineHooks ──→ skep_engine
+//! ```
+//!
+//! Only `skep-engine` uses this crate, and it re-exports what other programs need. Like the engine, this crate prints nothing,
+//! reads no environment variable and never exits the process.
+//!
+//! Public functions return boxed futures, because the body of an `async fn` is compiled in each crate that awaits it.
+
+#![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit, clippy::disallowed_methods)]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
+// Clippy checks attributes inside a macro's expansion at the crate's lint level, so the ACME transport cannot allow its
+// `task_local!` by itself. Each module below turns the lint on again.
+#![allow(clippy::disallowed_macros)]
+
+#[deny(clippy::disallowed_macros)]
+mod agent_lock;
+#[deny(clippy::disallowed_macros)]
+mod convert;
+#[deny(clippy::disallowed_macros)]
+mod executor;
+#[deny(clippy::disallowed_macros)]
+mod images;
+#[deny(clippy::disallowed_macros)]
+pub mod installation;
+#[deny(clippy::disallowed_macros)]
+mod ports;
+#[deny(clippy::disallowed_macros)]
+pub mod proxy;
+#[deny(clippy::disallowed_macros)]
+pub mod volume_data;
+
+pub use agent_lock::{agent_lock_path, agent_pid};
+pub use convert::task_to_container::task_container_labels;
+pub use convert::template::{TEMPLATE_LOOKUPS, TemplateContext};
+pub use convert::validate_task::validate_container_spec;
+pub use executor::upgrade::watchdog::run_process as run_upgrade_watchdog;
+pub use executor::upgrade::{AgentBinary, cancel_upgrade_rollback};
+pub use executor::{EngineHooks, NodeExecutor, PullMetrics, Registries};
+pub use images::{ImageGcPolicy, ServiceImages};
+
+/// The version that the node reports to the managers. All crates of the workspace have the same.
+const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,0 +1,134 @@
+//! Resolves authentication servers outside the swarm for the proxy, which can read no files. Each has a thread, so that a slow
+//! name delays nothing else.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use hyper::Uri;
+use skep_routes::config::{Entry, ExternalServer};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// How long new names are waited for, so that their routes work at once and stay working when the agent restarts.
+const FIRST_RESULT_WAIT: Duration = Duration::from_secs(1);
+/// Where distributions keep their root certificates.
+const SYSTEM_BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// The servers that routes name, by URL.
+pub(super) struct ExternalServers {
+    /// Replaces the system's root certificates.
+    bundle: Option<PathBuf>,
+    lookups: BTreeMap<String, Lookup>,
+}
+
+struct Lookup {
+    /// Dropping it ends the thread.
+    results: Receiver<Result<ExternalServer, String>>,
+    error: Option<String>,
+}
+
+impl ExternalServers {
+    pub(super) fn new(bundle: Option<PathBuf>) -> Self {
+        Self { bundle, lookups: BTreeMap::new() }
+    }
+
+    /// Returns the new results for `urls`. A failure yields none, so the last addresses stay in use.
+    pub(super) fn poll(&mut self, urls: &BTreeSet<&str>) -> Vec<Arc<Entry>> {
+        self.lookups.retain(|url, _| urls.contains(url.as_str()));
+        let new: BTreeSet<&str> = urls.iter().copied().filter(|url| !self.lookups.contains_key(*url)).collect();
+        for url in &new {
+            match spawn_lookup((*url).to_owned(), self.bundle.clone()) {
+                Ok(lookup) => _ = self.lookups.insert((*url).to_owned(), lookup),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start a thread to resolve a forward-auth server; retrying")
+                }
+            }
+        }
+        let (started, mut entries) = (Instant::now(), Vec::new());
+        for (url, lookup) in &mut self.lookups {
+            let result = match new.contains(url.as_str()) {
+                true => lookup.results.recv_timeout(FIRST_RESULT_WAIT.saturating_sub(started.elapsed())).ok(),
+                false => lookup.results.try_recv().ok(),
+            };
+            if let Some(result) = result {
+                lookup.error = result.map(|server| entries.push(Arc::new(Entry::ExternalServer(server)))).err();
+            }
+        }
+        entries
+    }
+
+    pub(super) fn errors(&self) -> impl Iterator<Item = &String> {
+        self.lookups.values().filter_map(|lookup| lookup.error.as_ref())
+    }
+}
+
+fn spawn_lookup(url: String, bundle: Option<PathBuf>) -> std::io::Result<Lookup> {
+    let (sender, results) = mpsc::sync_channel(1);
+    thread::Builder::new().name("proxy-resolver".to_owned()).spawn(move || {
+        loop {
+            let result = resolve(&url, bundle.as_deref());
+            let pause = if result.is_ok() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
+            if sender.send(result).is_err() {
+                return;
+            }
+            thread::sleep(pause);
+        }
+    })?;
+    Ok(Lookup { results, error: None })
+}
+
+fn resolve(url: &str, bundle: Option<&Path>) -> Result<ExternalServer, String> {
+    let uri: Uri = url.parse().map_err(|error| format!("a forward-auth URL is invalid: {error}"))?;
+    let (host, is_https) = (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.scheme_str() == Some("https"));
+    let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+    let mut addresses = match host.parse() {
+        Ok(address) => vec![address],
+        Err(_) => skep_http::resolve_blocking(host).map_err(|error| {
+            format!("cannot resolve the forward-auth server {host}: {error}; name a service, or a host in DNS")
+        })?,
+    };
+    // Name servers rotate their answers, which is no change.
+    addresses.sort();
+    Ok(ExternalServer {
+        url: url.to_owned(),
+        addresses: addresses.into_iter().map(|address| SocketAddr::new(address, port)).collect(),
+        roots_pem: if is_https { read_roots(bundle)? } else { String::new() },
+    })
+}
+
+fn read_roots(bundle: Option<&Path>) -> Result<String, String> {
+    let path = bundle.or_else(|| SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists()));
+    let path = path.ok_or("forward-auth over HTTPS needs root certificates: install the package ca-certificates")?;
+    let pem =
+        fs::read(path).map_err(|error| format!("cannot read the root certificates {}: {error}", path.display()))?;
+    Ok(String::from_utf8_lossy(&pem).trim_start_matches('\u{feff}').to_owned())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_gives_the_port_and_https_needs_roots() {
+        let directory = tempfile::tempdir().unwrap();
+        let bundle = directory.path().join("roots.pem");
+        let plain = resolve("http://127.0.0.1:9091/verify", Some(&bundle)).unwrap();
+        assert_eq!(plain.addresses[0].to_string(), "127.0.0.1:9091");
+        assert!(resolve("https://[::1]/", Some(&bundle)).unwrap_err().contains("roots.pem"));
+        fs::write(&bundle, "\u{feff}roots").unwrap();
+        let secure = resolve("https://[::1]/", Some(&bundle)).unwrap();
+        assert_eq!([secure.addresses[0].to_string(), secure.roots_pem], ["[::1]:443", "roots"]);
+    }
+}

@@ -1,0 +1,192 @@
+//! The executor's handle to the proxy, and the thread that reconciles it between assignments.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use skep_cluster::executor::NodeNetwork;
+use skep_net::Finding;
+use skep_proxy::RouteFailure;
+use skep_proxy::process::Client;
+use skep_runtime::Runtime;
+use tokio::sync::Notify;
+
+use super::configuration::Configuration;
+use super::external::ExternalServers;
+use super::metrics::ProxyMetrics;
+use super::process::list_sockets;
+use super::reconcile::{Processes, RESPONSE_TIMEOUT, printable};
+
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps this node's proxy running and configured. Dropping it leaves the proxy running.
+pub struct Supervisor {
+    /// Held while a proxy is called.
+    state: Mutex<State>,
+    /// Apart from the state, so that heartbeats never wait for a proxy. `None` before the first reconciliation.
+    report: Mutex<Option<Report>>,
+    report_changed: Notify,
+    /// Lets only one scrape compete with assignments for the state.
+    scrape: Mutex<()>,
+    run_root: PathBuf,
+}
+
+struct State {
+    /// `None` until a manager has sent one.
+    configuration: Option<Configuration>,
+    external: ExternalServers,
+    processes: Processes,
+    /// Runs only while the node has a proxy.
+    monitor: Option<Thread>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct Report {
+    ports: BTreeSet<u16>,
+    error: String,
+}
+
+impl Supervisor {
+    /// `certificate_bundle` replaces the system's root certificates for forward authentication.
+    pub(crate) fn new(runtime: Runtime, certificate_bundle: Option<PathBuf>) -> Arc<Self> {
+        Arc::new(Self {
+            run_root: runtime.roots().run_root.clone(),
+            state: Mutex::new(State {
+                configuration: None,
+                external: ExternalServers::new(certificate_bundle),
+                processes: Processes::new(runtime),
+                monitor: None,
+            }),
+            report: Mutex::default(),
+            report_changed: Notify::new(),
+            scrape: Mutex::default(),
+        })
+    }
+
+    /// Gives proxies longer to respond, on slow machines.
+    pub fn scale_timeout(&self, factor: f64) {
+        let scaled = Duration::try_from_secs_f64(RESPONSE_TIMEOUT.as_secs_f64() * factor);
+        lock(&self.state).processes.timeout = scaled.unwrap_or_default().max(RESPONSE_TIMEOUT);
+    }
+
+    /// Blocks until every proxy process has applied the assignment or is dead. Failures go to [`Self::error`], and are retried.
+    pub(crate) fn configure(self: &Arc<Self>, network: &NodeNetwork) {
+        let mut state = lock(&self.state);
+        if let Some(entries) = &network.proxy {
+            state.configuration.get_or_insert_default().update(entries, &network.tables.endpoints);
+        }
+        self.reconcile(&mut state);
+    }
+
+    /// Kills the proxy, and forgets its configuration.
+    pub(crate) fn stop(self: &Arc<Self>) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        state.configuration = None;
+        let killed = state.processes.kill_all();
+        self.reconcile(&mut state);
+        killed
+    }
+
+    /// What is wrong with the proxy, or empty.
+    pub(crate) fn error(&self) -> String {
+        lock(&self.report).as_ref().map(|report| report.error.clone()).unwrap_or_default()
+    }
+
+    /// Whether a TCP port may be the proxy's. Any may, while a running proxy is not yet adopted.
+    pub(crate) fn may_listen_on(&self, port: u16) -> bool {
+        match &*lock(&self.report) {
+            Some(report) => report.ports.contains(&port),
+            None => list_sockets(&self.run_root).is_ok_and(|sockets| !sockets.is_empty()),
+        }
+    }
+
+    /// Returns when the error or the ports have changed. Cancel safe.
+    pub(crate) async fn wait_for_report_change(&self) {
+        self.report_changed.notified().await;
+    }
+
+    /// Findings for the proxy's ports that a firewall closes.
+    pub(crate) fn diagnose_firewall(&self) -> Vec<Finding> {
+        let ports: Vec<u16> = lock(&self.report).iter().flat_map(|report| &report.ports).copied().collect();
+        skep_net::diagnose_proxy_ports(&ports)
+    }
+
+    /// Fetches the proxy's metrics, if one is running. Blocks.
+    pub fn metrics(&self) -> Option<ProxyMetrics> {
+        let _scrape = lock(&self.scrape);
+        // A sum with retired processes would fall when they exit, which looks like a reset.
+        lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
+    }
+
+    /// The routes whose tasks refuse the proxy; `None` if that is unknown. Blocks.
+    pub(crate) fn route_failures(&self) -> Option<Vec<RouteFailure>> {
+        let mut state = lock(&self.state);
+        match state.processes.is_idle() {
+            true => state.configuration.is_some().then(Vec::new),
+            false => state.processes.query(Client::route_failures),
+        }
+    }
+
+    fn reconcile(self: &Arc<Self>, state: &mut State) {
+        let State { configuration, external, processes, monitor } = state;
+        let resolved = external.poll(&configuration.as_ref().map(Configuration::external_urls).unwrap_or_default());
+        if let Some(configuration) = configuration {
+            resolved.into_iter().for_each(|server| configuration.put(server));
+        }
+        // The ports are bound long before the proxy has started, and must not be taken for another process's meanwhile.
+        let wanted = configuration.as_ref().and_then(Configuration::ports);
+        let wanted = || wanted.into_iter().flat_map(|ports| [ports.http, ports.https]);
+        if let Some(report) = lock(&self.report).as_mut() {
+            report.ports.extend(wanted());
+        }
+        processes.reconcile(configuration.as_ref());
+
+        if monitor.is_none() && !processes.is_idle() {
+            let supervisor = Arc::downgrade(self);
+            match thread::Builder::new().name("proxy-monitor".to_owned()).spawn(move || run_monitor(&supervisor)) {
+                Ok(handle) => *monitor = Some(handle.thread().clone()),
+                Err(error) => tracing::warn!(%error, "cannot start the thread that monitors the proxy; retrying"),
+            }
+        }
+        if let Some(monitor) = monitor {
+            processes.running.iter_mut().for_each(|process| process.notify_on_exit(monitor));
+        }
+        let errors: Vec<&str> = processes.errors().chain(external.errors()).map(String::as_str).collect();
+        let ports = processes.listening_ports().chain(wanted()).collect();
+        self.publish(&Report { ports, error: printable(&errors.join("; ")) });
+    }
+
+    fn publish(&self, report: &Report) {
+        let before = lock(&self.report).replace(report.clone()).unwrap_or_default();
+        if before.error != report.error && !report.error.is_empty() {
+            tracing::warn!(error = report.error, "the proxy is not working as configured");
+        }
+        if before != *report {
+            self.report_changed.notify_one();
+        }
+    }
+}
+
+/// Reconciles periodically, and when it is unparked because a process has exited.
+fn run_monitor(supervisor: &Weak<Supervisor>) {
+    while let Some(supervisor) = supervisor.upgrade() {
+        let mut state = lock(&supervisor.state);
+        state.processes.check_health();
+        supervisor.reconcile(&mut state);
+        if state.processes.is_idle() {
+            state.monitor = None;
+            return;
+        }
+        let retry = state.processes.backoff.retry_at.map(|at| at.saturating_duration_since(Instant::now()));
+        drop(state);
+        drop(supervisor);
+        thread::park_timeout(retry.unwrap_or(Duration::MAX).min(HEALTH_CHECK_INTERVAL));
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

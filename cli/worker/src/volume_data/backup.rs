@@ -1,0 +1,272 @@
+//! Backs up a set of volumes: pre-hook, consistent copy, upload, post-hook and retention.
+//!
+//! Every method can be repeated after a kill. Once the pre-hook has started, the post-hook runs whatever else fails.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skep_base::error::{Error, Result, chain_of};
+use skep_cluster::api::{BackupConsistency, BackupPolicy, CatalogEntry, DataIdentity};
+use skep_cluster::catalog::{self, BackupRequest, Selection};
+use skep_common::files::{self, Durability};
+use skep_common::procfs::boot_id;
+use skep_runtime::{Runtime, VolumeGuard, VolumeOperation};
+use skep_volumes::{Pass, Progress};
+
+use super::clone::{self, VolumeCloner};
+use super::hooks::{Hook, HookTarget};
+use super::repository::RepositoryClient;
+use super::{identity, now_ns};
+
+/// How long a hook waits for a container that should be running.
+const CONTAINER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the post-hook waits for a task that was stopped for the backup.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
+/// The post-hook also runs after a cancellation, so it needs a limit of its own.
+const POST_HOOK_TIMEOUT: Duration = Duration::from_secs(600);
+/// A longer freeze is reported.
+const SHORT_FREEZE: Duration = Duration::from_secs(2);
+
+/// How far a backup has come. It is in the run root, so that a full disk can be backed up.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct BackupState {
+    is_pre_hook_done: bool,
+    is_post_hook_due: bool,
+    post_hook_error: Option<String>,
+    /// The container of the pre-hook.
+    container: Option<String>,
+    /// The staging volumes are exact. They are not synced, so this holds until the next boot.
+    is_staged: bool,
+}
+
+/// The backup of volumes that belong together.
+pub(crate) struct Backup<'a> {
+    pub(crate) runtime: &'a Runtime,
+    pub(crate) operation: &'a VolumeOperation,
+    pub(crate) volumes: &'a [String],
+    /// The data that the swarm has recorded for them.
+    pub(crate) expected: &'a BTreeMap<String, DataIdentity>,
+    pub(crate) policy: &'a BackupPolicy,
+    pub(crate) hook_target: HookTarget<'a>,
+    pub(crate) progress: &'a Progress,
+}
+
+impl Backup<'_> {
+    /// For consistency `stop`: copies the volumes before their tasks stop (`Live`), or afterwards (`Final`).
+    pub(crate) fn stage(&self, pass: Pass) -> Result<()> {
+        let state = self.load_state()?;
+        // A late step must not touch an exact copy: the tasks may be running again.
+        if state.is_staged {
+            return Ok(());
+        }
+        let _pins = self.pin()?;
+        if matches!(pass, Pass::Final) {
+            clone::copy_stopped(&self.cloners()?)?;
+            return self.update_state(|state| state.is_staged = true);
+        }
+        // Refused before the tasks are stopped in vain.
+        for name in self.volumes {
+            self.runtime.volumes().check_stopped(name, |user| user.can_write && !user.record.is_task())?;
+        }
+        if !state.is_pre_hook_done {
+            self.run_pre_hook()?;
+        }
+        self.cloners()?.iter().try_for_each(VolumeCloner::copy_live)
+    }
+
+    /// Keeps the volumes in place, and checks that they have the expected data.
+    pub(super) fn pin(&self) -> Result<Vec<VolumeGuard>> {
+        let volumes = self.runtime.volumes();
+        if self.volumes.is_empty() {
+            return Err(Error::bad_argument("a backup needs a volume"));
+        }
+        let mut pins = Vec::new();
+        for (index, name) in self.volumes.iter().enumerate() {
+            if self.volumes[..index].contains(name) {
+                return Err(Error::bad_argument(format!("volume {name} is named twice")));
+            }
+            pins.push(volumes.pin(name)?);
+            catalog::check_expected(name, &identity::get(&volumes, name)?, self.expected.get(name))?;
+        }
+        Ok(pins)
+    }
+
+    /// Saves the set, unless an earlier attempt has. Returns it, and how many snapshots the retention removed.
+    pub(crate) fn save(
+        &self,
+        repository: &mut RepositoryClient,
+        request: &BackupRequest<'_>,
+    ) -> Result<(Selection, u64)> {
+        let entries = repository.list()?.entries;
+        let saved = match (self.find_or_upload(repository, request, &entries), self.run_post_hook_if_due()) {
+            (Err(error), Err(hook)) => {
+                return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&hook))));
+            }
+            (saved, hook) => hook.and(saved)?,
+        };
+        if let Some(message) = self.load_state()?.post_hook_error {
+            return Err(Error::conflict(message));
+        }
+        let forgotten = repository.apply_retention(request, &saved.entries)?;
+        Ok((saved, forgotten))
+    }
+
+    fn find_or_upload(
+        &self,
+        repository: &mut RepositoryClient,
+        request: &BackupRequest<'_>,
+        entries: &[CatalogEntry],
+    ) -> Result<Selection> {
+        let (volumes, _pins) = (self.runtime.volumes(), self.pin()?);
+        let mut saved = match request.find_saved(entries, &identity::get(&volumes, &self.volumes[0])?) {
+            Some(entries) => Selection { entries, notes: Vec::new() },
+            None => self.upload(repository, request, entries)?,
+        };
+        for entry in &saved.entries {
+            let name = catalog::Snapshot::parse(entry).volume();
+            if let Err(error) = identity::update(&volumes, name, |identity| request.record_saved(identity, entry)) {
+                saved.notes.push(format!(
+                    "volume {name} cannot record this backup, so the next one may start a new origin: {}",
+                    chain_of(&error)
+                ));
+            }
+        }
+        Ok(saved)
+    }
+
+    fn upload(
+        &self,
+        repository: &mut RepositoryClient,
+        request: &BackupRequest<'_>,
+        entries: &[CatalogEntry],
+    ) -> Result<Selection> {
+        let (volumes, cloners) = (self.runtime.volumes(), self.cloners()?);
+        let mut saved = Selection { entries: Vec::new(), notes: Vec::from_iter(self.capture(&cloners)?) };
+        let request = BackupRequest { now_ns: now_ns(), ..*request };
+        for VolumeCloner { volume, staging, .. } in &cloners {
+            let mut plan = None;
+            let stored =
+                identity::update(&volumes, volume, |identity| plan = Some(request.plan(entries, volume, identity)));
+            // A full or read-only disk needs its backup most. The caller reports if the identity stays unwritable.
+            let mut plan = match stored.ok().and(plan) {
+                Some(plan) => plan,
+                None => request.plan(entries, volume, &mut identity::get(&volumes, volume)?),
+            };
+            saved.notes.append(&mut plan.notes);
+            let (source, pass) = match self.policy.consistency() {
+                BackupConsistency::None => (volumes.data(volume), Pass::Live),
+                BackupConsistency::Pause | BackupConsistency::Stop => (staging.data(), Pass::Final),
+            };
+            saved.entries.push(repository.back_up(
+                &source,
+                pass,
+                format!("/volumes/{volume}"),
+                plan,
+                request.now_ns,
+            )?);
+        }
+        saved.notes.dedup();
+        Ok(saved)
+    }
+
+    /// Prepares the files that are uploaded. Returns a note if the containers were frozen for long.
+    fn capture(&self, cloners: &[VolumeCloner<'_>]) -> Result<Option<String>> {
+        match self.policy.consistency() {
+            BackupConsistency::None => self.run_pre_hook().map(|()| None),
+            BackupConsistency::Pause => {
+                self.run_pre_hook()?;
+                // A partial copy may have filled the disk that the containers write to.
+                let remove_copies = |_: &Error| cloners.iter().for_each(|cloner| drop(cloner.staging.remove()));
+                let frozen = clone::copy_paused(cloners).inspect_err(remove_copies)?;
+                Ok((frozen > SHORT_FREEZE).then(|| {
+                    format!(
+                        "the containers were paused for {frozen:.1?}: a file system with reflinks, or a dump with consistency \
+                         none, avoids that"
+                    )
+                }))
+            }
+            BackupConsistency::Stop => {
+                for VolumeCloner { volume, staging, .. } in cloners {
+                    if !self.load_state()?.is_staged || !staging.exists()? {
+                        return Err(Error::conflict(format!(
+                            "the copy of volume {volume} for this backup is missing, as after a reboot: start the backup again"
+                        )));
+                    }
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    fn run_pre_hook(&self) -> Result<()> {
+        if self.policy.pre_hook.is_empty() && self.policy.post_hook.is_empty() {
+            return Ok(());
+        }
+        // Hooks run in pairs, also if an attempt was killed.
+        if let Err(error) = self.run_post_hook_if_due() {
+            tracing::warn!(
+                volume = self.volumes.join(","),
+                error = chain_of(&error),
+                "the post-hook of an interrupted backup failed"
+            );
+        }
+        let container = self.hook_target.find_container(self.runtime, self.volumes, CONTAINER_TIMEOUT)?;
+        super::check_not_cancelled(self.progress)?;
+        self.update_state(|state| {
+            *state =
+                BackupState { is_post_hook_due: true, container: Some(container.clone()), ..BackupState::default() };
+        })?;
+        if !self.policy.pre_hook.is_empty() {
+            let hook = Hook { name: "pre-hook", command: &self.policy.pre_hook, timeout: Duration::MAX };
+            hook.run(self.runtime, &container, self.progress)?;
+        }
+        self.update_state(|state| state.is_pre_hook_done = true)
+    }
+
+    /// Runs the post-hook if it has not run since the pre-hook started; in the same container, if that is still running.
+    pub(crate) fn run_post_hook_if_due(&self) -> Result<()> {
+        let state = self.load_state()?;
+        if !state.is_post_hook_due || self.policy.post_hook.is_empty() {
+            return Ok(());
+        }
+        let timeout =
+            if self.policy.consistency() == BackupConsistency::Stop { RESTART_TIMEOUT } else { CONTAINER_TIMEOUT };
+        let container = match state.container.filter(|id| self.runtime.resolve_exec_target(id).is_ok()) {
+            Some(id) => Ok(id),
+            None => self.hook_target.find_container(self.runtime, self.volumes, timeout),
+        };
+        let hook = Hook { name: "post-hook", command: &self.policy.post_hook, timeout: POST_HOOK_TIMEOUT };
+        let result = container.and_then(|id| hook.run(self.runtime, &id, &Progress::default()));
+        self.update_state(|state| {
+            state.is_post_hook_due = false;
+            state.post_hook_error = result.as_ref().err().map(|error| chain_of(error));
+        })?;
+        result
+    }
+
+    fn cloners(&self) -> Result<Vec<VolumeCloner<'_>>> {
+        let Self { runtime, operation, progress, .. } = *self;
+        self.volumes
+            .iter()
+            .map(|volume| Ok(VolumeCloner { runtime, volume, staging: operation.staging(volume)?, progress }))
+            .collect()
+    }
+
+    /// Named after the boot, because a run root need not be a tmpfs.
+    fn state_file(&self) -> std::path::PathBuf {
+        self.operation.run_directory().join(format!("backup-{}.json", boot_id()))
+    }
+
+    fn load_state(&self) -> Result<BackupState> {
+        Ok(files::load(&self.state_file()).map_err(skep_runtime::Error::from)?.unwrap_or_default())
+    }
+
+    fn update_state(&self, change: impl FnOnce(&mut BackupState)) -> Result<()> {
+        let mut state = self.load_state()?;
+        change(&mut state);
+        files::make_directory(&self.operation.run_directory())?;
+        Ok(files::store(&self.state_file(), &state, Durability::Volatile)?)
+    }
+}

@@ -1,0 +1,169 @@
+//! Makes the consistent local copies of the volumes that a backup uploads.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use skep_base::error::{Error, Result};
+use skep_common::ErrorKind;
+use skep_runtime::{FrozenVolume, Runtime, StagingVolume};
+use skep_volumes::{Pass, Progress, clone_tree};
+
+use super::{check_not_cancelled, from_volumes_error, thread_error};
+
+/// The longest time for which containers stay frozen.
+const FREEZE_LIMIT: Duration = Duration::from_secs(120);
+/// How often the copy is attempted if containers are thawed or restarted during it.
+const FREEZE_ATTEMPTS: usize = 3;
+/// A live copy that took longer is repeated once, so that what changed during it is not copied in the freeze.
+const CATCH_UP_AFTER: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Copies a volume to its staging volume.
+pub(super) struct VolumeCloner<'a> {
+    pub(super) runtime: &'a Runtime,
+    pub(super) volume: &'a str,
+    pub(super) staging: StagingVolume<'a>,
+    pub(super) progress: &'a Progress,
+}
+
+impl VolumeCloner<'_> {
+    /// Copies at low priority while the containers run, so that the final pass has little to do.
+    pub(super) fn copy_live(&self) -> Result<()> {
+        self.staging.open(&BTreeMap::new(), &BTreeMap::new())?;
+        thread::scope(|scope| {
+            let copy = thread::Builder::new().spawn_scoped(scope, || {
+                skep_runtime::lower_thread_priority();
+                self.copy(Pass::Live, self.progress)
+            });
+            copy.map_err(thread_error)?.join().unwrap_or_else(|_| Err(panic_error()))
+        })
+    }
+
+    fn copy(&self, pass: Pass, progress: &Progress) -> Result<()> {
+        let source = self.runtime.volumes().data(self.volume);
+        clone_tree(&source, &self.staging.data(), &self.staging.state(), pass, progress).map_err(|error| {
+            from_volumes_error(error)
+                .because(format!("cannot make a local copy of volume {} for the backup", self.volume))
+        })
+    }
+}
+
+/// Makes the copies exact. Fails if a writer is running.
+pub(super) fn copy_stopped(cloners: &[VolumeCloner<'_>]) -> Result<()> {
+    let mut gates = Vec::new();
+    for cloner in cloners {
+        cloner.staging.open(&BTreeMap::new(), &BTreeMap::new())?;
+        gates.push(cloner.runtime.volumes().exclude_writers(cloner.volume)?);
+    }
+    cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, cloner.progress))
+}
+
+/// Makes exact copies, with the writers of all volumes frozen for the last pass. Returns the length of that freeze.
+pub(super) fn copy_paused(cloners: &[VolumeCloner<'_>]) -> Result<Duration> {
+    let Some(first) = cloners.first() else { return Ok(Duration::ZERO) };
+    let volumes = cloners.iter().map(|cloner| cloner.volume).collect();
+    let copy = PausedCopy { runtime: first.runtime, progress: first.progress, cloners, volumes };
+    for _ in 0..FREEZE_ATTEMPTS {
+        let started = Instant::now();
+        cloners.iter().try_for_each(VolumeCloner::copy_live)?;
+        if started.elapsed() > CATCH_UP_AFTER {
+            cloners.iter().try_for_each(VolumeCloner::copy_live)?;
+        }
+        let (frozen, since) = copy.freeze()?;
+        if copy.copy_and_thaw(frozen, since)? {
+            return Ok(since.elapsed());
+        }
+    }
+    Err(copy.unstable_error())
+}
+
+/// The last pass over a set of volumes.
+struct PausedCopy<'a> {
+    runtime: &'a Runtime,
+    progress: &'a Progress,
+    cloners: &'a [VolumeCloner<'a>],
+    volumes: Vec<&'a str>,
+}
+
+impl PausedCopy<'_> {
+    fn freeze(&self) -> Result<(FrozenVolume, Instant)> {
+        let started = Instant::now();
+        while started.elapsed() < FREEZE_LIMIT {
+            check_not_cancelled(self.progress)?;
+            let since = Instant::now();
+            let frozen = self.runtime.freeze_volumes(&self.volumes, FREEZE_LIMIT).map_err(|error| {
+                Error::from(error).because(format!(
+                    "cannot pause the containers of {} (try consistency stop or none)",
+                    self.subject()
+                ))
+            })?;
+            match frozen {
+                Some(frozen) => return Ok((frozen, since)),
+                None => thread::sleep(POLL_INTERVAL),
+            }
+        }
+        Err(self.unstable_error())
+    }
+
+    /// Returns whether the writers stayed frozen. The copy has its own thread, so that a stalled disk cannot delay the thaw.
+    fn copy_and_thaw(&self, frozen: FrozenVolume, since: Instant) -> Result<bool> {
+        let pass = &Progress::default();
+        thread::scope(|scope| {
+            let (sender, copied) = mpsc::channel();
+            let copy =
+                move || drop(sender.send(self.cloners.iter().try_for_each(|cloner| cloner.copy(Pass::Final, pass))));
+            thread::Builder::new().spawn_scoped(scope, copy).map_err(thread_error)?;
+            let result = loop {
+                match copied.recv_timeout(POLL_INTERVAL) {
+                    Ok(result) if frozen.is_intact() => break result.map(|()| true),
+                    _ if frozen.has_expired() => break Err(self.suspended_error()),
+                    _ if since.elapsed() >= FREEZE_LIMIT => break Err(self.limit_error()),
+                    Ok(_) => break Ok(false),
+                    Err(RecvTimeoutError::Disconnected) => break Err(panic_error()),
+                    Err(RecvTimeoutError::Timeout) => {}
+                }
+                if let Err(error) = check_not_cancelled(self.progress) {
+                    break Err(error);
+                }
+            };
+            drop(frozen);
+            pass.cancelled.store(true, Ordering::Relaxed);
+            result
+        })
+    }
+
+    fn subject(&self) -> String {
+        format!("volume{} {}", if self.volumes.len() == 1 { "" } else { "s" }, self.volumes.join(", "))
+    }
+
+    fn limit_error(&self) -> Error {
+        Error::conflict(format!(
+            "cannot copy {} within the {} s for which containers may be paused: use consistency stop, a dump with \
+             consistency none, or a file system with reflinks",
+            self.subject(),
+            FREEZE_LIMIT.as_secs()
+        ))
+    }
+
+    fn suspended_error(&self) -> Error {
+        Error::conflict(format!(
+            "the containers of {} were unpaused before the copy was complete, because the process that makes it was \
+             suspended: start the backup again",
+            self.subject()
+        ))
+    }
+
+    fn unstable_error(&self) -> Error {
+        Error::conflict(format!(
+            "cannot keep the containers of {} paused, because they keep starting or stopping: try again when they are stable",
+            self.subject()
+        ))
+    }
+}
+
+fn panic_error() -> Error {
+    Error::new(ErrorKind::Internal, "the thread that copies the volume panicked")
+}

@@ -1,0 +1,304 @@
+//! The operations on volume data that need no swarm. The engine's methods of the same names document their errors.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use skep_base::error::{Error, Result, chain_of};
+use skep_base::host::hostname;
+use skep_cluster::api::{
+    BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, CatalogEntry, CheckReport, ListCatalogResponse,
+    RestoreItem, SnapshotRemoval, StartRestoreResponse,
+};
+use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_runtime::config::ContainerConfig;
+use skep_runtime::{Runtime, Volumes};
+use skep_volumes::{Access, Pass, Progress, export_tree, import_tree};
+
+use super::backup::Backup;
+use super::hooks::HookTarget;
+use super::last_backups::LastBackups;
+use super::repository::{Listing, RepositoryClient};
+use super::restore::{Destination, install};
+use super::verify::{Verifier, volume_mount};
+use super::{from_volumes_error, identity, now_ns, swarm_state};
+
+/// A backup repository whose secrets are in files on this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RepositoryFiles {
+    /// `s3:https://HOST/BUCKET[/PREFIX]`, or a directory.
+    pub url: String,
+    /// The file with the repository's password.
+    pub password_file: PathBuf,
+    /// The file with the S3 credentials, as `NAME=VALUE` lines.
+    pub credentials_file: Option<PathBuf>,
+}
+
+impl RepositoryFiles {
+    fn read(&self) -> Result<Access> {
+        let read = |path: &PathBuf| {
+            std::fs::read(path).map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", path.display())))
+        };
+        let credentials = self.credentials_file.as_ref().map(read).transpose()?.unwrap_or_default();
+        Ok(Access { url: self.url.clone(), password: read(&self.password_file)?, credentials })
+    }
+
+    fn open(&self) -> Result<RepositoryClient> {
+        RepositoryClient::open(&self.read()?, &Progress::default())
+    }
+}
+
+/// What to restore on this host. Empty fields do not restrict the choice.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The name of the volume in the snapshots.
+    pub volume: String,
+    /// Restore only that volume, as new data under this name.
+    pub restore_as: String,
+    /// "latest", an ID prefix or a time.
+    pub at: String,
+    /// A prefix of the origin.
+    pub origin: String,
+    /// The host that made the snapshot.
+    pub from_host: String,
+    /// Leave out the volumes that were saved with it.
+    pub is_single_volume: bool,
+    /// Only choose the snapshots.
+    pub is_dry_run: bool,
+}
+
+/// What to verify on this host, and how.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct VerifyOptions {
+    /// As [`RestoreOptions::volume`].
+    pub volume: String,
+    /// As [`RestoreOptions::at`].
+    pub at: String,
+    /// As [`RestoreOptions::origin`].
+    pub origin: String,
+    /// As [`RestoreOptions::from_host`].
+    pub from_host: String,
+    /// An image that is on this host.
+    pub image: String,
+    /// The path in the container, by volume.
+    pub mounts: BTreeMap<String, String>,
+    /// It replaces the image's entrypoint.
+    pub command: Vec<String>,
+    /// How long the command may run.
+    pub timeout: Option<Duration>,
+}
+
+/// The outcome of a verification.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+#[must_use = "the verification has failed unless the exit code is 0"]
+pub struct Verification {
+    /// The snapshots that were restored.
+    pub items: Vec<RestoreItem>,
+    /// For the user.
+    pub notes: Vec<String>,
+    /// The end of the command's output.
+    pub output: String,
+    /// The command's exit code.
+    pub exit_code: i32,
+}
+
+/// Completes `query` with what this host knows, and chooses the snapshots. Also returns the notes.
+fn choose_items(
+    volumes: &Volumes,
+    repository: &mut RepositoryClient,
+    listing: &Listing,
+    query: &RestoreQuery<'_>,
+) -> Result<(Vec<RestoreItem>, Vec<String>)> {
+    skep_common::names::check_volume_name(query.volume).map_err(skep_runtime::Error::InvalidVolumeName)?;
+    let (current, writer) = (identity::read_unless_damaged(volumes, query.volume)?, identity::host_writer(volumes));
+    let selection =
+        repository.select(listing, &RestoreQuery { current: current.as_ref(), writer: Some(&writer), ..*query })?;
+    let to_item = |entry: CatalogEntry| RestoreItem {
+        volume: Snapshot::parse(&entry).volume().to_owned(),
+        snapshot: Some(entry),
+        ..RestoreItem::default()
+    };
+    Ok((selection.entries.into_iter().map(to_item).collect(), selection.notes))
+}
+
+/// Writes a volume's files as a tar archive. Returns a warning for each running container that can write to it.
+pub fn export_volume(runtime: &Runtime, name: &str, output: impl Write) -> Result<Vec<String>> {
+    let volumes = runtime.volumes();
+    let _pin = volumes.pin(name)?;
+    let writers = volumes.users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
+    export_tree(&volumes.data(name), output).map_err(from_volumes_error)?;
+    let warning = |container: String| {
+        format!("running container {container} can write to volume {name}: stop it for a consistent archive")
+    };
+    Ok(writers.map(|user| warning(user.record.name)).collect())
+}
+
+/// Creates a volume from a tar archive, completely or not at all. Returns a note on where replaced files were kept, or "".
+pub fn import_volume(runtime: &Runtime, name: &str, input: impl Read, replace: bool) -> Result<String> {
+    let volumes = runtime.volumes();
+    let operation = volumes.start_local_operation()?;
+    let destination = Destination::new(volumes.clone(), &operation, name, replace)?;
+    destination.check_unused()?;
+    destination.import(|data| import_tree(input, data).map_err(from_volumes_error))?;
+    Ok(install(&volumes, &operation, &[name.to_owned()], replace)?.concat())
+}
+
+/// Backs up several volumes at the same instant, as one set. With a retention, it also prunes the repository once a day.
+pub fn back_up_volumes(
+    runtime: &Runtime,
+    names: &[String],
+    repository: &RepositoryFiles,
+    policy: &BackupPolicy,
+) -> Result<Selection> {
+    let (progress, expected) = (&Progress::default(), &BTreeMap::new());
+    let volumes = runtime.volumes();
+    let (operation, hook_target) = (&volumes.start_local_operation()?, HookTarget::OnlyContainer);
+    let backup = Backup { runtime, operation, volumes: names, expected, policy, hook_target, progress };
+    let _pins = backup.pin()?;
+    let is_stopped = policy.consistency() == BackupConsistency::Stop;
+    for name in names.iter().filter(|_| is_stopped) {
+        let context = "consistency stop does not stop containers without a swarm backup target";
+        volumes.exclude_writers(name).map_err(|error| Error::from(error).because(context))?;
+    }
+    let request = BackupRequest {
+        writer: &identity::host_writer(&volumes),
+        policy,
+        other_policies: &[],
+        volumes: names,
+        slots: &[],
+        series: &format!("node-{}", hostname()),
+        operation_id: "",
+        set: &identity::new_id(),
+        now_ns: now_ns(),
+    };
+    let last_backups = LastBackups::new(runtime, &repository.url);
+    let mut repository = RepositoryClient::open_or_create(&repository.read()?, progress)?;
+    let staged = if is_stopped { backup.stage(Pass::Live).and_then(|()| backup.stage(Pass::Final)) } else { Ok(()) };
+    let saved = staged.and_then(|()| backup.save(&mut repository, &request));
+    let (mut saved, _) = saved.inspect_err(|_| drop(backup.run_post_hook_if_due()))?;
+    if let Err(error) = last_backups.record(&saved.entries) {
+        saved.notes.push(format!("a check will not notice if this backup is deleted: {}", chain_of(&error)));
+    }
+    if policy.keep.is_some_and(|keep| keep != BackupRetention::default()) {
+        repository.prune_if_due().map_err(|error| error.because("the backup was saved, but the prune failed"))?;
+    }
+    Ok(saved)
+}
+
+/// Restores a volume and those that were saved with it, all or none. Returns the snapshots that it has taken.
+pub fn restore_volumes(
+    runtime: &Runtime,
+    options: &RestoreOptions,
+    repository: &RepositoryFiles,
+) -> Result<StartRestoreResponse> {
+    let RestoreOptions { volume, restore_as, at, origin, from_host: host, .. } = options;
+    let volumes = runtime.volumes();
+    let (operation, mut repository) = (volumes.start_local_operation()?, repository.open()?);
+    let listing = repository.list()?;
+    let is_fork = !restore_as.is_empty() && restore_as != volume;
+    let is_single_volume = options.is_single_volume || is_fork;
+    let query = RestoreQuery { volume, at, origin, host, is_single_volume, ..RestoreQuery::default() };
+    let (mut items, mut notes) = choose_items(&volumes, &mut repository, &listing, &query)?;
+    if is_fork {
+        (items[0].volume, items[0].is_fork) = (restore_as.clone(), true);
+    }
+    let names = Vec::from_iter(items.iter().map(|item| item.volume.clone()));
+    let destinations = names.iter().map(|name| Destination::new(volumes.clone(), &operation, name, true));
+    let destinations = destinations.collect::<Result<Vec<_>>>()?;
+    let unused = destinations.iter().try_for_each(Destination::check_unused);
+    if options.is_dry_run {
+        notes.extend(unused.err().map(|error| format!("the restore would be refused now: {error}")));
+    } else {
+        unused?;
+        for (destination, item) in destinations.iter().zip(&items) {
+            destination.download(&mut repository, &listing.entries, item)?;
+        }
+        notes.extend(install(&volumes, &operation, &names, true)?);
+    }
+    Ok(StartRestoreResponse { items, notes, node: hostname(), ..StartRestoreResponse::default() })
+}
+
+/// Restores a set into scratch volumes, and runs a command on them in a container without a network.
+pub fn verify_backup(runtime: &Runtime, options: &VerifyOptions, repository: &RepositoryFiles) -> Result<Verification> {
+    let VerifyOptions { volume, at, origin, from_host: host, image, mounts, command, timeout } = options;
+    let mut repository = repository.open()?;
+    let listing = repository.list()?;
+    let query = RestoreQuery { volume, at, origin, host, ..RestoreQuery::default() };
+    let (items, notes) = choose_items(&runtime.volumes(), &mut repository, &listing, &query)?;
+    if let Some(name) = mounts.keys().find(|name| items.iter().all(|item| item.volume != **name)) {
+        return Err(Error::bad_argument(format!(
+            "cannot mount volume {name}: it was not saved together with {volume}"
+        )));
+    }
+    let mounts = mounts.iter().map(|(name, target)| volume_mount(name, "", target)).collect();
+    let verifier = Verifier {
+        runtime,
+        operation: &runtime.volumes().start_local_operation()?,
+        items: &items,
+        template: ContainerConfig { image: image.clone(), mounts, ..ContainerConfig::default() },
+        contents: &[],
+        command,
+        timeout: *timeout,
+        progress: &Progress::default(),
+    };
+    let (exit_code, output) = verifier.run(&mut repository)?;
+    Ok(Verification { items, notes, output, exit_code })
+}
+
+/// The snapshots that skep has saved in a repository, oldest first.
+pub fn list_backups(repository: &RepositoryFiles) -> Result<Vec<BackupSnapshot>> {
+    Ok(repository.open()?.list()?.entries.iter().map(|entry| Snapshot::parse(entry).to_api()).collect())
+}
+
+/// The snapshots in a repository with their tags, and the IDs of those that are known to be damaged.
+pub fn list_backup_catalog(repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
+    let mut repository = repository.open()?;
+    let entries = repository.list()?.entries;
+    Ok(ListCatalogResponse {
+        damaged_snapshots: repository.find_damaged(&entries)?,
+        entries,
+        ..ListCatalogResponse::default()
+    })
+}
+
+/// Looks for missing and damaged objects, and has later backups upload their data again.
+pub fn check_backups(runtime: &Runtime, repository: &RepositoryFiles, reads_data: bool) -> Result<CheckReport> {
+    let mut client = repository.open()?;
+    let mut report = client.check(reads_data)?;
+    report.problems.extend(LastBackups::new(runtime, &repository.url).find_lost(|| Ok(client.list()?.entries))?);
+    Ok(report)
+}
+
+/// Removes snapshots with the others of their sets, and returns them all. Their data stays until it is pruned.
+pub fn remove_backups(
+    runtime: &Runtime,
+    repository: &RepositoryFiles,
+    removal: &SnapshotRemoval,
+) -> Result<Vec<CatalogEntry>> {
+    let removed = repository.open()?.remove(&identity::host_writer(&runtime.volumes()), removal)?;
+    let recorded = LastBackups::new(runtime, &repository.url).forget(&removed);
+    recorded.map_err(|error| error.because("the snapshots were removed, but this host cannot record that"))?;
+    Ok(removed)
+}
+
+/// Marks the data that no snapshot needs, and deletes what was marked a day ago.
+pub fn prune_backups(repository: &RepositoryFiles) -> Result<()> {
+    repository.open()?.prune()
+}
+
+/// Downloads a snapshot of the swarm's state and its key to two new files, and returns which snapshot it chose.
+pub fn fetch_swarm_snapshot_from(
+    runtime: &Runtime,
+    repository: &RepositoryFiles,
+    at: &str,
+    origin: &str,
+    file: &Path,
+    key_file: &Path,
+) -> Result<Selection> {
+    let query = RestoreQuery { at, origin, ..RestoreQuery::default() };
+    swarm_state::fetch(&runtime.volumes(), &repository.read()?, &query, file, key_file)
+}

@@ -1,0 +1,104 @@
+//! Reads and writes the identity of a volume's data. [`skep_cluster::catalog`] decides what it is.
+
+use serde::{Deserialize, Serialize};
+use skep_base::error::Result;
+use skep_base::host::hostname;
+use skep_cluster::api::{BackupWriter, DataIdentity, OriginPosition};
+use skep_common::names;
+use skep_runtime::{StagingVolume, StoredIdentity, Volumes};
+
+/// A [`DataIdentity`] as JSON, on disk and in a move.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct IdentityRecord {
+    id: String,
+    generation: u64,
+    parent_snapshot: String,
+    predates_ids: bool,
+    replaced_ids: Vec<String>,
+    positions: Vec<PositionRecord>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct PositionRecord(#[serde(with = "PositionFields")] OriginPosition);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "OriginPosition")]
+struct PositionFields {
+    origin: String,
+    sequence: u64,
+    set: String,
+    pending_set: String,
+}
+
+impl From<DataIdentity> for IdentityRecord {
+    fn from(identity: DataIdentity) -> Self {
+        let DataIdentity { id, generation, parent_snapshot, predates_ids, replaced_ids, positions } = identity;
+        let positions = positions.into_iter().map(PositionRecord).collect();
+        Self { id, generation, parent_snapshot, predates_ids, replaced_ids, positions }
+    }
+}
+
+impl From<IdentityRecord> for DataIdentity {
+    fn from(record: IdentityRecord) -> Self {
+        let IdentityRecord { id, generation, parent_snapshot, predates_ids, replaced_ids, positions } = record;
+        let positions = positions.into_iter().map(|position| position.0).collect();
+        Self { id, generation, parent_snapshot, predates_ids, replaced_ids, positions }
+    }
+}
+
+fn from_stored(stored: StoredIdentity<IdentityRecord>) -> DataIdentity {
+    let first = DataIdentity { id: stored.first_id, predates_ids: stored.predates_ids, ..DataIdentity::default() };
+    stored.value.map_or(first, DataIdentity::from)
+}
+
+fn apply(stored: StoredIdentity<IdentityRecord>, change: impl FnOnce(&mut DataIdentity)) -> IdentityRecord {
+    let mut identity = from_stored(stored);
+    change(&mut identity);
+    identity.into()
+}
+
+/// A random ID for data or for a set of snapshots.
+pub(crate) fn new_id() -> String {
+    format!("{:.32}", names::random_id())
+}
+
+/// The identity of a volume that has to exist.
+pub(crate) fn get(volumes: &Volumes, name: &str) -> Result<DataIdentity> {
+    Ok(from_stored(volumes.identity(name)?))
+}
+
+/// `None` if the volume does not exist. Nothing is written.
+pub(crate) fn read(volumes: &Volumes, name: &str) -> Result<Option<DataIdentity>> {
+    match volumes.identity(name) {
+        Err(skep_runtime::Error::NoSuchVolume(_)) => Ok(None),
+        stored => Ok(Some(from_stored(stored?))),
+    }
+}
+
+/// As [`read`], for a volume that is about to be replaced: a damaged identity must not prevent that.
+pub(crate) fn read_unless_damaged(volumes: &Volumes, name: &str) -> Result<Option<DataIdentity>> {
+    match volumes.identity::<IdentityRecord>(name) {
+        Err(skep_runtime::Error::Damaged { .. }) => Ok(None),
+        _ => read(volumes, name),
+    }
+}
+
+/// Changes the identity durably, under the lock of all volumes.
+pub(crate) fn update(volumes: &Volumes, name: &str, change: impl FnOnce(&mut DataIdentity)) -> Result<DataIdentity> {
+    Ok(volumes.update_identity(name, |stored| apply(stored, change))?.into())
+}
+
+/// Changes the identity that a staging volume is installed with. It starts with a new ID.
+pub(crate) fn update_staged(staging: &StagingVolume<'_>, change: impl FnOnce(&mut DataIdentity)) -> Result<()> {
+    Ok(staging.update_identity(|stored| apply(stored, change))?)
+}
+
+/// This host as a writer of snapshots. The name is part of the ID, because a cloned machine usually gets a new one.
+pub(crate) fn host_writer(volumes: &Volumes) -> BackupWriter {
+    // A full or read-only disk can still be backed up, by a new writer, which removes nothing.
+    let id = volumes.host_id().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot store this host's ID, so its backups start new origins");
+        new_id()
+    });
+    BackupWriter { id: format!("{}-{id}", hostname()), ..BackupWriter::default() }
+}

@@ -1,0 +1,75 @@
+//! The last snapshot that this host has saved of each volume at each URL, so that a check without a swarm notices its loss.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use skep_base::error::Result;
+use skep_cluster::api::CatalogEntry;
+use skep_cluster::catalog::Snapshot;
+use skep_common::files::{self, Durability, FileLock};
+use skep_runtime::Runtime;
+
+use super::identity;
+use super::repository::{from_entry, to_entry};
+
+/// By URL and volume.
+type Records = BTreeMap<String, BTreeMap<String, skep_volumes::Snapshot>>;
+
+pub(super) struct LastBackups<'a> {
+    runtime: &'a Runtime,
+    url: &'a str,
+}
+
+impl<'a> LastBackups<'a> {
+    pub(super) fn new(runtime: &'a Runtime, url: &'a str) -> Self {
+        Self { runtime, url: url.trim_end_matches('/') }
+    }
+
+    pub(super) fn record(&self, saved: &[CatalogEntry]) -> Result<()> {
+        let by_volume = saved.iter().map(|it| (Snapshot::parse(it).volume().to_owned(), from_entry(it.clone())));
+        self.update(|last| last.extend(by_volume))
+    }
+
+    pub(super) fn forget(&self, removed: &[CatalogEntry]) -> Result<()> {
+        self.update(|last| last.retain(|_, snapshot| removed.iter().all(|entry| entry.id != snapshot.id)))
+    }
+
+    /// Describes the lost backups of data that this host still has. `list` is called late, because backups may be running.
+    pub(super) fn find_lost(&self, list: impl FnOnce() -> Result<Vec<CatalogEntry>>) -> Result<Vec<String>> {
+        let Some(last) = self.load()?.remove(self.url) else { return Ok(Vec::new()) };
+        let (entries, mut problems) = (list()?, Vec::new());
+        let listed = Vec::from_iter(entries.iter().map(Snapshot::parse));
+        for (volume, snapshot) in last {
+            let entry = to_entry(snapshot);
+            let saved = Snapshot::parse(&entry);
+            let current = identity::read_unless_damaged(&self.runtime.volumes(), &volume)?;
+            if current.is_some_and(|data| data.id == saved.data_id())
+                && !listed.iter().any(|it| it.origin() == saved.origin() && it.sequence() >= saved.sequence())
+            {
+                problems.push(format!("snapshot {:.8}, the last backup of volume {volume}, is missing", entry.id));
+            }
+        }
+        Ok(problems)
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.runtime.roots().root.join("volumes/.backups")
+    }
+
+    fn file(&self) -> PathBuf {
+        self.directory().join("last.json")
+    }
+
+    fn load(&self) -> Result<Records> {
+        Ok(files::load(&self.file()).map_err(skep_runtime::Error::from)?.unwrap_or_default())
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, skep_volumes::Snapshot>)) -> Result<()> {
+        let directory = self.directory();
+        files::make_directory(&directory)?;
+        let _lock = FileLock::directory(&directory)?;
+        let mut records = self.load()?;
+        change(records.entry(self.url.to_owned()).or_default());
+        Ok(files::store(&self.file(), &records, Durability::Durable)?)
+    }
+}

@@ -1,0 +1,79 @@
+//! Small files beside a volume's data, in which the agent leaves what must be known without the managers.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use skep_base::error::{Error, Result, chain_of};
+use skep_common::files::{self, Durability};
+use skep_runtime::{Runtime, Volume};
+
+/// Each file starts with the volume's name, so a mark ends when a move or a restore renames the volume.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Mark {
+    /// Why no prune may remove the volume.
+    KeptFor,
+    /// The name of a job that mounts the volume. No prune may remove it.
+    Job,
+    /// The ID of the volume's data, if that has files.
+    HasFiles,
+}
+
+impl Mark {
+    fn path(self, volume: &Volume) -> PathBuf {
+        volume.mountpoint.with_file_name(match self {
+            Self::KeptFor => "kept-for",
+            Self::Job => "job",
+            Self::HasFiles => "has-files",
+        })
+    }
+
+    /// Empty if the volume does not have this mark.
+    pub(crate) fn read(self, volume: &Volume) -> Result<String> {
+        let path = self.path(volume);
+        let content = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            content => content.map_err(Error::file("read", &path))?,
+        };
+        Ok(String::from_utf8_lossy(&content).strip_prefix(&format!("{}\n", volume.name)).unwrap_or_default().to_owned())
+    }
+
+    /// An empty value removes the mark. The next probe repeats a write that has failed.
+    pub(crate) fn write_or_log(self, volume: &Volume, value: &str) {
+        if self.read(volume).is_ok_and(|stored| stored == value) {
+            return;
+        }
+        let written = match value {
+            "" => files::remove_file(&self.path(volume)),
+            _ => files::replace(
+                &self.path(volume),
+                format!("{}\n{value}", volume.name).as_bytes(),
+                0o600,
+                Durability::Whole,
+            ),
+        };
+        if let Err(error) = written {
+            tracing::warn!(
+                volume = volume.name,
+                error = chain_of(&error),
+                "cannot update the swarm's mark on the volume"
+            );
+        }
+    }
+}
+
+/// Why the swarm needs a volume; empty if it does not.
+pub fn prune_protection(volume: &Volume) -> Result<String> {
+    let (reason, job) = (Mark::KeptFor.read(volume)?, Mark::Job.read(volume)?);
+    Ok(if reason.is_empty() && !job.is_empty() { format!("the job {job} uses it") } else { reason })
+}
+
+/// Lets prunes remove the swarm's volumes, because this node is leaving it.
+pub(crate) fn end_prune_protection(runtime: &Runtime) {
+    match runtime.volumes().list() {
+        Ok(volumes) => volumes.iter().for_each(|volume| {
+            Mark::KeptFor.write_or_log(volume, "");
+            Mark::Job.write_or_log(volume, "");
+        }),
+        Err(error) => tracing::warn!(%error, "cannot remove the swarm's marks from the volumes"),
+    }
+}

@@ -1,0 +1,54 @@
+//! The files of this host's volumes: export, import, backup and restore. Everything here blocks.
+//!
+//! The swarm's executor builds its steps from the same parts. Locks and staging volumes are the runtime's
+//! ([`skep_runtime::VolumeOperation`]); copying and the repository format are in `skep_volumes`.
+
+pub(crate) mod backup;
+mod clone;
+mod commands;
+mod helper;
+pub(crate) mod hooks;
+pub(crate) mod identity;
+mod last_backups;
+pub(crate) mod marks;
+pub(crate) mod repository;
+pub(crate) mod restore;
+pub(crate) mod swarm_state;
+pub(crate) mod verify;
+
+use std::sync::atomic::Ordering;
+
+use skep_base::error::{Error, Result};
+use skep_common::ErrorKind;
+use skep_volumes::Progress;
+
+pub use commands::{
+    RepositoryFiles, RestoreOptions, Verification, VerifyOptions, back_up_volumes, check_backups, export_volume,
+    fetch_swarm_snapshot_from, import_volume, list_backup_catalog, list_backups, prune_backups, remove_backups,
+    restore_volumes, verify_backup,
+};
+pub use helper::{HELPER_COMMAND, run_helper};
+pub use marks::prune_protection;
+
+pub(crate) fn from_volumes_error(error: skep_volumes::Error) -> Error {
+    to_error(error.to_string(), error.is_retryable())
+}
+
+fn to_error(message: String, is_retryable: bool) -> Error {
+    Error::new(if is_retryable { ErrorKind::Unavailable } else { ErrorKind::Internal }, message)
+}
+
+fn check_not_cancelled(progress: &Progress) -> Result<()> {
+    match progress.cancelled.load(Ordering::Relaxed) {
+        true => Err(Error::new(ErrorKind::Unavailable, "the operation was cancelled")),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn thread_error(error: std::io::Error) -> Error {
+    Error::new(ErrorKind::Unavailable, format!("cannot start a thread: {error}"))
+}
+
+pub(crate) fn now_ns() -> i64 {
+    i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX)
+}

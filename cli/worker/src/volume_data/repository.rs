@@ -1,0 +1,242 @@
+//! The client of the backup helper: an open repository in a child process.
+
+use std::io::{self, BufRead, BufReader};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering;
+
+use jiff::Timestamp;
+use skep_base::error::{Error, Result};
+use skep_cluster::api::{BackupWriter, CatalogEntry, CheckReport, SnapshotRemoval};
+use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, SKEP_TAG, Selection, SnapshotPlan};
+use skep_common::ErrorKind;
+use skep_volumes::{Access, CheckOptions, Pass, Progress, Snapshot};
+
+use super::helper::{HELPER_COMMAND, Outcome, PROGRESS_INTERVAL, Request, Response, send_message};
+use super::{check_not_cancelled, to_error};
+
+/// The snapshots that skep has saved, oldest first.
+pub(crate) struct Listing {
+    pub(crate) entries: Vec<CatalogEntry>,
+    /// Says so if some snapshots cannot be read.
+    pub(crate) note: Option<String>,
+}
+
+pub(super) fn to_entry(Snapshot { id, time, hostname, tags, bytes }: Snapshot) -> CatalogEntry {
+    let limit = if time < Timestamp::UNIX_EPOCH { i64::MIN } else { i64::MAX };
+    CatalogEntry { id, time_ns: i64::try_from(time.as_nanosecond()).unwrap_or(limit), hostname, bytes, tags }
+}
+
+pub(super) fn from_entry(CatalogEntry { id, time_ns, hostname, bytes, tags }: CatalogEntry) -> Snapshot {
+    Snapshot { id, time: to_timestamp(time_ns), hostname, tags, bytes }
+}
+
+fn to_timestamp(time_ns: i64) -> Timestamp {
+    Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default()
+}
+
+/// An open repository. The helper is killed when this is dropped, or when the thread that opened it ends.
+pub(crate) struct RepositoryClient {
+    helper: Child,
+    socket: BufReader<UnixStream>,
+    progress: Progress,
+    repairs: bool,
+}
+
+impl RepositoryClient {
+    /// Opens an existing repository. `progress` counts and cancels all later calls.
+    pub(crate) fn open(access: &Access, progress: &Progress) -> Result<Self> {
+        Self::start(access, false, progress)
+    }
+
+    pub(crate) fn open_or_create(access: &Access, progress: &Progress) -> Result<Self> {
+        Self::start(access, true, progress)
+    }
+
+    fn start(access: &Access, create: bool, progress: &Progress) -> Result<Self> {
+        let spawn = || -> io::Result<Self> {
+            let (ours, theirs) = UnixStream::pair()?;
+            ours.set_read_timeout(Some(PROGRESS_INTERVAL))?;
+            let mut command = Command::new("/proc/self/exe");
+            command.arg0("skep-backup").arg(HELPER_COMMAND).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
+            Ok(Self {
+                helper: command.spawn()?,
+                socket: BufReader::new(ours),
+                progress: progress.clone(),
+                repairs: true,
+            })
+        };
+        let mut client =
+            spawn().map_err(|error| to_error(format!("cannot start the backup helper: {error}"), false))?;
+        client.call(&Request::Open { access: access.clone(), create })?;
+        Ok(client)
+    }
+
+    /// Whether checks, backups and restores repair the damage that they meet, as they do by default.
+    pub(crate) fn with_repairs(mut self, repairs: bool) -> Self {
+        self.repairs = repairs;
+        self
+    }
+
+    pub(crate) fn list(&mut self) -> Result<Listing> {
+        let Outcome { mut snapshots, damaged, .. } = self.call(&Request::List)?;
+        snapshots.retain(|snapshot| snapshot.tags.iter().any(|tag| tag == SKEP_TAG));
+        let note = damaged.first().map(|id| {
+            format!("snapshot {id:.8} cannot be read, so a newer backup may be lost: run `skep backup check`")
+        });
+        Ok(Listing { entries: snapshots.into_iter().map(to_entry).collect(), note })
+    }
+
+    /// Chooses the set to restore. The other snapshots are examined only if that one is damaged.
+    pub(crate) fn select(&mut self, listing: &Listing, query: &RestoreQuery<'_>) -> Result<Selection> {
+        let query = RestoreQuery { now_ns: super::now_ns(), ..*query };
+        let mut selection = catalog::select(&listing.entries, &query)?;
+        if !self.find_damaged(&selection.entries)?.is_empty() {
+            let damaged = &self.find_damaged(&listing.entries)?;
+            selection = catalog::select(&listing.entries, &RestoreQuery { damaged, ..query })?;
+        }
+        selection.notes.extend(listing.note.clone());
+        Ok(selection)
+    }
+
+    pub(super) fn find_damaged(&mut self, entries: &[CatalogEntry]) -> Result<Vec<String>> {
+        Ok(self.call(&Request::FindDamaged { ids: entries.iter().map(|entry| entry.id.clone()).collect() })?.damaged)
+    }
+
+    /// Saves the files in `source` under the path `name`.
+    pub(super) fn back_up(
+        &mut self,
+        source: &Path,
+        pass: Pass,
+        name: String,
+        plan: SnapshotPlan,
+        time_ns: i64,
+    ) -> Result<CatalogEntry> {
+        let saved = self.call(&Request::BackUp {
+            source: source.into(),
+            is_live: matches!(pass, Pass::Live),
+            name,
+            parent: plan.parent,
+            tags: plan.tags,
+            time: to_timestamp(time_ns),
+        });
+        let mut outcome = self.repair_after(saved)?;
+        outcome
+            .snapshots
+            .pop()
+            .map(to_entry)
+            .ok_or_else(|| Error::new(ErrorKind::Internal, "the backup helper saved no snapshot"))
+    }
+
+    pub(super) fn restore(&mut self, id: &str, target: &Path) -> Result<()> {
+        let restored = self.call(&Request::Restore { id: id.to_owned(), target: target.into() });
+        self.repair_after(restored).map(drop)
+    }
+
+    /// Takes the damaged packs that a call has met out of use, so that neither a later backup nor restic relies on them.
+    fn repair_after(&mut self, result: Result<Outcome>) -> Result<Outcome> {
+        let will_be_repeated = result.as_ref().is_err_and(|error| error.kind().is_retryable());
+        if self.repairs
+            && !will_be_repeated
+            && let Err(error) = self.call(&Request::RepairNoticedDamage)
+        {
+            tracing::warn!(%error, "cannot repair the backup repository; run `skep backup check --read-data`");
+        }
+        result
+    }
+
+    /// Removes whole sets, and returns their snapshots.
+    pub(crate) fn remove(&mut self, writer: &BackupWriter, removal: &SnapshotRemoval) -> Result<Vec<CatalogEntry>> {
+        let entries = self.list()?.entries;
+        let damaged = if removal.force { Vec::new() } else { self.find_damaged(&entries)? };
+        let selected = catalog::select_for_removal(&entries, &damaged, writer, removal)?;
+        self.call(&Request::Remove { ids: selected.iter().map(|entry| entry.id.clone()).collect() })?;
+        Ok(selected)
+    }
+
+    /// Removes the snapshots that have expired with the set `saved`, and returns their number.
+    pub(super) fn apply_retention(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
+        let removed = self.remove_expired(request, saved);
+        removed.map_err(|error| error.because("the backup was saved, but old snapshots cannot be removed"))
+    }
+
+    fn remove_expired(&mut self, request: &BackupRequest<'_>, saved: &[CatalogEntry]) -> Result<u64> {
+        if request.policy.keep.is_none() {
+            return Ok(0);
+        }
+        let entries = self.list()?.entries;
+        if request.expired(&entries, saved, &[])?.is_empty() {
+            return Ok(0);
+        }
+        let damaged = self.call(&Request::FindDamaged { ids: request.governed_ids(&entries, saved) })?.damaged;
+        if let Some(entry) = saved.iter().find(|entry| damaged.contains(&entry.id)) {
+            let id = &entry.id;
+            return Err(Error::conflict(format!(
+                "the new snapshot {id:.8} is damaged: run `skep backup check`, and back up again"
+            )));
+        }
+        let ids = request.expired(&entries, saved, &damaged)?;
+        let count = ids.len() as u64;
+        self.call(&Request::Remove { ids }).map(|_| count)
+    }
+
+    /// Looks for damage. After a repair, later backups upload the damaged data again.
+    pub(crate) fn check(&mut self, reads_data: bool) -> Result<CheckReport> {
+        let mut options = CheckOptions::default();
+        (options.reads_data, options.repairs) = (reads_data, self.repairs);
+        let skep_volumes::CheckReport { problems, damaged_snapshots, snapshots, packs, bytes_read, .. } =
+            self.call(&Request::Check(options))?.check;
+        Ok(CheckReport { problems, damaged_snapshots, snapshots, packs, bytes_read })
+    }
+
+    pub(super) fn prune_if_due(&mut self) -> Result<()> {
+        self.call(&Request::PruneIfDue).map(drop)
+    }
+
+    pub(crate) fn prune(&mut self) -> Result<()> {
+        self.call(&Request::Prune).map(drop)
+    }
+
+    fn call(&mut self, request: &Request) -> Result<Outcome> {
+        check_not_cancelled(&self.progress)?;
+        send_message(self.socket.get_ref(), request).map_err(|_| self.lost_helper_error())?;
+        let mut line = Vec::new();
+        loop {
+            // Killed at once: the caller is about to delete the files that it reads or writes.
+            check_not_cancelled(&self.progress).inspect_err(|_| drop(self.kill_helper()))?;
+            if self.socket.read_until(b'\n', &mut line).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+                continue;
+            }
+            match serde_json::from_slice(&line).map_err(|_| self.lost_helper_error())? {
+                Response::Progress(bytes) => self.progress.bytes.store(bytes, Ordering::Relaxed),
+                Response::Done(outcome) => return Ok(outcome),
+                Response::Failed { message, is_retryable } => return Err(to_error(message, is_retryable)),
+            }
+            line.clear();
+        }
+    }
+
+    fn lost_helper_error(&mut self) -> Error {
+        let status = self.kill_helper();
+        // A panic would only happen again.
+        let has_panicked = status.as_ref().is_ok_and(|it| it.signal() == Some(nix::libc::SIGABRT));
+        let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+        let message =
+            format!("the backup helper exited unexpectedly ({status}): check this host's logs and free memory");
+        to_error(message, !has_panicked)
+    }
+
+    fn kill_helper(&mut self) -> io::Result<std::process::ExitStatus> {
+        self.helper.kill()?;
+        self.helper.wait()
+    }
+}
+
+impl Drop for RepositoryClient {
+    fn drop(&mut self) {
+        self.kill_helper().ok();
+    }
+}

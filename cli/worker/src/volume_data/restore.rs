@@ -1,0 +1,104 @@
+//! Fills staging volumes from snapshots, and installs staging volumes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use skep_base::error::{Error, Result};
+use skep_cluster::api::{CatalogEntry, RestoreItem};
+use skep_cluster::catalog;
+use skep_common::files::{self, Durability};
+use skep_runtime::{StagingVolume, VolumeOperation, Volumes};
+
+use super::identity;
+use super::repository::{RepositoryClient, from_entry, to_entry};
+
+/// The volume that a restore or an import creates or replaces.
+pub(crate) struct Destination<'a> {
+    volumes: Volumes,
+    pub(crate) staging: StagingVolume<'a>,
+    name: &'a str,
+    replace: bool,
+}
+
+impl<'a> Destination<'a> {
+    pub(crate) fn new(volumes: Volumes, operation: &'a VolumeOperation, name: &'a str, replace: bool) -> Result<Self> {
+        Ok(Self { volumes, staging: operation.staging(name)?, name, replace })
+    }
+
+    /// Refuses now what [`install`] would refuse after the copy, for callers that cannot stop tasks.
+    pub(super) fn check_unused(&self) -> Result<()> {
+        self.staging.check_installable(self.replace)?;
+        Ok(self.volumes.check_stopped(self.name, |_| true)?)
+    }
+
+    /// Has `write` fill an empty staging volume, which gets the labels and the size limit of the volume that it replaces.
+    fn fill(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        self.staging.remove()?;
+        match self.volumes.get(self.name) {
+            Ok(volume) => self.staging.open(&volume.labels, &volume.options)?,
+            Err(error) if error.is_not_found() => self.staging.open(&BTreeMap::new(), &BTreeMap::new())?,
+            Err(error) => return Err(error.into()),
+        }
+        write(&self.staging.data())?;
+        Ok(self.staging.mark_complete()?)
+    }
+
+    /// Has `write` fill the staging volume with data of unknown origin.
+    pub(super) fn import(&self, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        self.fill(write)?;
+        let Some(previous) = identity::read_unless_damaged(&self.volumes, self.name)? else { return Ok(()) };
+        identity::update_staged(&self.staging, |new| *new = catalog::replacement_identity(&new.id, &previous))
+    }
+
+    /// The snapshot that an earlier attempt has restored.
+    pub(crate) fn downloaded(&self) -> Result<Option<CatalogEntry>> {
+        if !self.staging.is_installed()? && !self.staging.is_complete()? {
+            return Ok(None);
+        }
+        Ok(files::load(&self.staging.state()).map_err(skep_runtime::Error::from)?.map(to_entry))
+    }
+
+    /// Restores a snapshot into the staging volume. `entries` is the repository's listing.
+    pub(crate) fn download(
+        &self,
+        repository: &mut RepositoryClient,
+        entries: &[CatalogEntry],
+        item: &RestoreItem,
+    ) -> Result<CatalogEntry> {
+        let snapshot = item.snapshot.clone();
+        let snapshot =
+            snapshot.ok_or_else(|| Error::bad_argument(format!("no snapshot for volume {}", item.volume)))?;
+        let local = identity::read_unless_damaged(&self.volumes, self.name)?;
+        self.fill(|data| {
+            files::store(&self.staging.state(), &from_entry(snapshot.clone()), Durability::Durable)?;
+            identity::update_staged(&self.staging, |new| {
+                *new = catalog::restored_identity(item, entries, local.as_ref(), &new.id);
+            })?;
+            repository.restore(&snapshot.id, data)
+        })?;
+        Ok(snapshot)
+    }
+}
+
+/// Installs the staging volumes as a unit. Returns a note for each that has replaced files.
+pub(crate) fn install(
+    volumes: &Volumes,
+    operation: &VolumeOperation,
+    names: &[String],
+    replace: bool,
+) -> Result<Vec<String>> {
+    for name in names {
+        let staging = operation.staging(name)?;
+        // The previous volume was in use during the copy, so its generation may have risen.
+        if staging.is_complete()?
+            && let Some(previous) = identity::read_unless_damaged(volumes, name)?
+        {
+            let floor = catalog::moved_identity(&previous).generation;
+            identity::update_staged(&staging, |new| new.generation = new.generation.max(floor))?;
+        }
+    }
+    let kept = names.iter().zip(operation.install_all(names, replace)?);
+    Ok(kept
+        .filter_map(|(name, kept)| Some(format!("the previous files of {name} are kept as volume {}", kept?)))
+        .collect())
+}

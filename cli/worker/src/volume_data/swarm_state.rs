@@ -1,0 +1,102 @@
+//! Saves a snapshot of the swarm's state to a repository, and fetches it. Its key is staged only below the run root.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use skep_base::error::{Error, Result};
+use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, Selection};
+use skep_common::files::{self, Durability};
+use skep_runtime::Volumes;
+use skep_volumes::{Access, Pass, Progress};
+use tempfile::NamedTempFile;
+
+use super::repository::RepositoryClient;
+
+const STATE_FILE: &str = "swarm.snapshot";
+const KEY_FILE: &str = "swarm.snapshot.key";
+
+/// An encrypted snapshot of the swarm's state, and its key.
+pub(crate) struct SwarmState {
+    pub(crate) content: Vec<u8>,
+    pub(crate) key: Vec<u8>,
+    /// The host names of the swarm's nodes, and when each joined.
+    pub(crate) nodes: Vec<(String, i64)>,
+}
+
+impl SwarmState {
+    /// Saves it, unless an earlier attempt has. Returns the snapshot, and how many snapshots the retention removed.
+    pub(crate) fn save(
+        &self,
+        volumes: &Volumes,
+        repository: &mut RepositoryClient,
+        request: &BackupRequest<'_>,
+    ) -> Result<(Selection, u64)> {
+        let entries = repository.list()?.entries;
+        let mut identity = catalog::swarm_identity(&entries, request.writer);
+        catalog::adopt_legacy_states(&mut identity, &entries, &self.nodes);
+        let saved = match request.find_saved(&entries, &identity) {
+            Some(entries) => Selection { entries, notes: Vec::new() },
+            None => {
+                let operation = volumes.start_local_operation()?;
+                let directory = operation.run_directory();
+                for (name, content) in [(STATE_FILE, &self.content), (KEY_FILE, &self.key)] {
+                    files::replace(&directory.join(name), content, 0o600, Durability::Volatile)?;
+                }
+                let plan = request.plan(&entries, "", &mut identity);
+                let notes = plan.notes.clone();
+                let entry = repository.back_up(&directory, Pass::Final, "/swarm".to_owned(), plan, request.now_ns)?;
+                Selection { entries: vec![entry], notes }
+            }
+        };
+        let forgotten = repository.apply_retention(request, &saved.entries)?;
+        Ok((saved, forgotten))
+    }
+}
+
+pub(super) fn fetch(
+    volumes: &Volumes,
+    access: &Access,
+    query: &RestoreQuery<'_>,
+    file: &Path,
+    key_file: &Path,
+) -> Result<Selection> {
+    if let Some(path) = [file, key_file].into_iter().find(|path| path.symlink_metadata().is_ok()) {
+        return Err(Error::conflict(format!("{} already exists: remove it, or name another file", path.display())));
+    }
+    let operation = volumes.start_local_operation()?;
+    // A subdirectory, because a restore sets the mode of its target.
+    let directory = operation.run_directory().join("swarm");
+    files::make_directory(&directory)?;
+    // This may be the start of a drill.
+    let mut repository = RepositoryClient::open(access, &Progress::default())?.with_repairs(false);
+    let listing = repository.list()?;
+    let selection = repository.select(&listing, &RestoreQuery { is_single_volume: true, ..*query })?;
+    let snapshot = &selection.entries[0];
+    repository.restore(&snapshot.id, &directory)?;
+    for name in [STATE_FILE, KEY_FILE] {
+        if !directory.join(name).symlink_metadata().is_ok_and(|status| status.is_file()) {
+            return Err(Error::conflict(format!(
+                "snapshot {:.8} has no file {name}: choose another with --at",
+                snapshot.id
+            )));
+        }
+    }
+    copy_to_new_file(&directory.join(KEY_FILE), key_file).map_err(Error::file("write", key_file))?;
+    copy_to_new_file(&directory.join(STATE_FILE), file).map_err(|error| {
+        fs::remove_file(key_file).ok();
+        Error::file("write", file)(error)
+    })?;
+    Ok(selection)
+}
+
+/// Creates `target` with mode 0600, completely or not at all.
+fn copy_to_new_file(source: &Path, target: &Path) -> io::Result<()> {
+    let target = std::path::absolute(target)?;
+    let parent = target.parent().unwrap_or(&target);
+    let mut temporary = NamedTempFile::new_in(parent)?;
+    io::copy(&mut File::open(source)?, &mut temporary)?;
+    temporary.as_file().sync_all()?;
+    temporary.persist_noclobber(&target)?;
+    File::open(parent)?.sync_all()
+}
