@@ -18,9 +18,16 @@ def system_libraries: [
 ];
 
 # A C library that a crate carries. The C code of ring and blake3 has no version other than the crate's.
-def bundled:
+def bundled_c:
     select(.name == "zstd-sys") | library("libzstd"; .version | split("+zstd.")[1] // error("zstd-sys does not name its zstd"); "BSD-3-Clause")
     | .purl = "pkg:github/facebook/zstd@v\(.version)";
+
+# The npm packages that the dashboard embeds. Each hash is that of the package's archive.
+def bundled_javascript:
+    select(.name == "skep-dashboard") | $vendored[0][] | library(.name; .version; .license)
+    + {purl: "pkg:npm/\(.name | sub("@"; "%40"))@\(.version | @uri)", hashes: [{alg: "SHA-512", content: .sha512}]};
+
+def bundled: bundled_c, bundled_javascript;
 
 def checksums:
     [$lock | split("[[package]]")[]

@@ -2,6 +2,7 @@
 "use strict";
 const assert = require("node:assert");
 const puppeteer = require("puppeteer-core");
+const checkTerminal = require("./dashboard-terminal.js");
 
 const address = new URL(process.argv[2]);
 
@@ -162,12 +163,16 @@ async function changes() {
 
   await press("Tasks");
   await press("web.2");
+  assert.ok(!paths.some((path) => path.startsWith("/vendor/")), "xterm.js is loaded only for a shell");
   await press("Shell");
   await seen("Connected");
   await page.keyboard.type("echo $((6 * 7))\n");
   await seen("\n42\n");
   await page.keyboard.type("exit 3\n");
   await seen("exited with code 3");
+  await press("New shell", "button");
+  await seen("Connected");
+  await checkTerminal(page);
 
   // Everything that can be pressed has a name for who does not see it.
   const nameless = await page.$$eval("a, button, input", (all) =>

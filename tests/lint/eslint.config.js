@@ -4,13 +4,14 @@ const { configs } = require("@eslint/js");
 const globals = require("globals");
 
 module.exports = [
+  { ignores: ["cli/dashboard/vendor/"] },
   configs.recommended,
   { rules: { eqeqeq: ["error", "smart"], "prefer-const": ["error", { destructuring: "all" }] } },
   {
     files: ["cli/dashboard/**/*.js"],
     languageOptions: { globals: globals.browser },
     rules: {
-      // The terminal and the log view match escape sequences.
+      // The log view matches escape sequences.
       "no-control-regex": "off",
       "no-restricted-properties": [
         "error",

@@ -34,7 +34,6 @@ static ASSETS: &[Asset] = assets! {
     "/parts.js" SCRIPT "parts.js",
     "/problems.js" SCRIPT "problems.js",
     "/routes.js" SCRIPT "routes.js",
-    "/screen.js" SCRIPT "screen.js",
     "/service.js" SCRIPT "service.js",
     "/shell.js" SCRIPT "shell.js",
     "/spec.js" SCRIPT "spec.js",
@@ -42,12 +41,21 @@ static ASSETS: &[Asset] = assets! {
     "/status.js" SCRIPT "status.js",
     "/table.js" SCRIPT "table.js",
     "/task.js" SCRIPT "task.js",
+    "/terminal.js" SCRIPT "terminal.js",
+    "/terminal-styles.js" SCRIPT "terminal-styles.js",
     "/volumes.js" SCRIPT "volumes.js",
     "/words.js" SCRIPT "words.js",
 };
 
+/// xterm.js, which the page loads when a shell opens.
+static VENDORED: &[Asset] = assets! {
+    "/vendor/addon-fit.mjs" SCRIPT "../vendor/addon-fit/addon-fit.mjs",
+    "/vendor/xterm.css" STYLE "../vendor/xterm/xterm.css",
+    "/vendor/xterm.mjs" SCRIPT "../vendor/xterm/xterm.mjs",
+};
+
 fn find_asset(path: &str) -> Option<&'static Asset> {
-    ASSETS.iter().find(|(there, ..)| *there == path)
+    ASSETS.iter().chain(VENDORED).find(|(there, ..)| *there == path)
 }
 
 /// Whether a static file exists at this URL path.
@@ -79,12 +87,9 @@ mod tests {
         let text = |content: &'static [u8]| std::str::from_utf8(content).unwrap_or_default();
         let mut loaded = 0;
         for (path, _, content) in ASSETS {
-            for before in ["from \"./", "src=\"/", "href=\"/"] {
+            for before in ["\"./", "from \"/", "src=\"/", "href=\"/", "href: \"/"] {
                 for name in named(text(content), before) {
-                    assert!(
-                        ASSETS.iter().any(|(there, ..)| there.trim_start_matches('/') == name),
-                        "{path} loads {name}"
-                    );
+                    assert!(is_asset_path(&format!("/{name}")), "{path} loads {name}");
                     loaded += 1;
                 }
             }
