@@ -1,0 +1,67 @@
+//! Conventions for all source files, and the jobs that have only one implementation.
+
+use regex::Regex;
+
+use super::{PRODUCT, assert_only_in, members, read, sources};
+
+#[test]
+fn every_file_says_what_it_is() {
+    for member in members() {
+        for path in sources(&member) {
+            let text = read(&path);
+            assert!(text.starts_with("//!"), "{path} does not begin with what it is");
+        }
+    }
+}
+
+#[test]
+fn the_platform_is_the_machines() {
+    // Names of architectures are translated in one place.
+    assert_only_in(
+        "",
+        r#"linux/amd64|"amd64"|x86_64-unknown"#,
+        &["runtime/common/src/architecture", "image/src/platform.rs", "runtime/src/kernel/seccomp/"],
+    );
+}
+
+#[test]
+fn no_error_is_told_by_its_words() {
+    assert_only_in("", r#"contains\("(not found|out of sequence|No such)|message\(\)\.contains\("#, &[]);
+}
+
+/// Variants, fields and trait methods cannot leave their definitions, and do not match.
+#[test]
+fn deprecated_items_are_in_the_compat_module_of_their_crate() {
+    let item = Regex::new(r#"#\[deprecated([^"\]]|"[^"]*")*\]\s*(#\[.*\]\s*)*pub [a-z]+ "#).unwrap();
+    let paths = PRODUCT.iter().filter(|(_, code)| item.is_match(code)).map(|(path, _)| path);
+    let (in_compat, elsewhere): (Vec<_>, Vec<_>) = paths.partition(|path| path.ends_with("/src/compat.rs"));
+    assert!(!in_compat.is_empty() && elsewhere.is_empty(), "move the deprecated items of {elsewhere:#?}");
+}
+
+#[test]
+fn blocking_work_uses_the_shared_run_blocking() {
+    // The simulator replaces the threads of `cluster`.
+    assert_only_in(
+        "",
+        r"task::(\{[^}]*)?spawn_blocking",
+        &["runtime/common/src/blocking.rs", "cluster/src/{env,raft/files}.rs"],
+    );
+    // The function in `cli/base` is a released adapter for the engine's error type.
+    assert_only_in("", r"fn (run_blocking|blocking<)", &["{runtime/common,cli/base}/src/blocking.rs", "cluster/src/"]);
+}
+
+#[test]
+fn http_clients_and_dns_resolver_come_from_skep_http() {
+    // The OpenTelemetry exporter needs reqwest's blocking client.
+    assert_only_in("", r"\WClient::builder\(\)|reqwest::(Client::new|get)\(", &["net/http/", "cli/src/traces.rs"]);
+    assert_only_in(
+        "",
+        r"skep_image::(\{[^}]*)?((http|tls)_client|Resolver|resolve_(blocking|host)|install_crypto)",
+        &[],
+    );
+}
+
+#[test]
+fn only_the_client_reads_archives_with_the_tar_crate() {
+    assert_only_in("", r"\Wtar::(Archive\W|\*|\{([^}]*\s)?Archive\W)", &["cli/client/src/images/archive.rs"]);
+}

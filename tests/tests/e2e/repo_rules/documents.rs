@@ -1,0 +1,60 @@
+//! Checks that the tests, make targets and paths which the documents name exist.
+
+use std::fs;
+
+use super::{alternatives, members, read, repository, sources};
+
+/// The table of invariants names the test that holds each.
+#[test]
+fn every_invariant_has_its_test() {
+    assert_held(&read("docs/design/invariants.md"));
+}
+
+/// And so does that of what other engines have let happen.
+#[test]
+fn every_escape_has_its_test() {
+    assert_held(&read("tests/tests/e2e/escapes.rs").replace("//! ", ""));
+}
+
+/// What the last column of a table names is there.
+fn assert_held(table: &str) {
+    let rows: Vec<&str> = table
+        .lines()
+        .filter(|line| line.starts_with("| ") && !line.starts_with("| what") && !line.starts_with("| invariant"))
+        .collect();
+    assert!(rows.len() > 10, "{rows:?}");
+    let everything: String = members().iter().flat_map(|member| sources(member)).map(|path| read(&path)).collect();
+    for row in rows {
+        let held = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap();
+        let names: Vec<&str> = held.split('`').skip(1).step_by(2).collect();
+        assert!(!names.is_empty(), "nothing holds: {row}");
+        for name in names {
+            let test = format!("fn {}(", name.rsplit("::").next().unwrap());
+            let lint = format!("{name} = ");
+            let listed =
+                everything.contains(&test) || read("Cargo.toml").contains(&lint) || repository().join(name).exists();
+            assert!(listed, "there is no {name}, which is to hold: {row}");
+        }
+    }
+}
+
+#[test]
+fn the_documents_name_targets_and_paths_that_exist() {
+    let makefile = read("Makefile");
+    for page in crate::manual::pages() {
+        let text = fs::read_to_string(&page).unwrap();
+        let prose: String = text.split("```").step_by(2).collect();
+        for quoted in prose.split('`').skip(1).step_by(2) {
+            if let Some(target) = quoted.strip_prefix("make ").and_then(|rest| rest.split(' ').next()) {
+                let is_history = page.ends_with("CHANGELOG.md");
+                assert!(is_history || makefile.contains(&format!("\n{target}:")), "{}: {quoted}", page.display());
+            }
+            let is_source = quoted.contains("/src/") || quoted.starts_with("tests/");
+            if is_source && !quoted.contains([' ', '<', '*', '…']) {
+                for path in alternatives(quoted) {
+                    assert!(repository().join(&path).exists(), "{} names {path}", page.display());
+                }
+            }
+        }
+    }
+}
