@@ -5,6 +5,8 @@ use std::io;
 use skep_common::ErrorKind;
 use thiserror::Error;
 
+use crate::archive::ArchiveError;
+
 /// Why a layer could not be unpacked. The layer's digest is added by the pull.
 #[derive(Debug, Error)]
 pub enum UnpackError {
@@ -95,9 +97,15 @@ impl UnpackError {
     }
 }
 
-/// An entry's name for a message: readable, and not longer than a line or two.
-pub(super) fn display_name(name: &[u8]) -> String {
-    const SHOWN_BYTES: usize = 200;
-    let text = String::from_utf8_lossy(&name[..name.len().min(SHOWN_BYTES)]).into_owned();
-    if name.len() > SHOWN_BYTES { text + "…" } else { text }
+impl From<ArchiveError> for UnpackError {
+    fn from(error: ArchiveError) -> Self {
+        match error {
+            ArchiveError::Truncated(reason) | ArchiveError::Malformed(reason) => {
+                Self::Malformed { reason: reason.into() }
+            }
+            ArchiveError::Limit(reason) => Self::Limit { reason },
+            ArchiveError::Refused { entry, reason } => Self::Refused { entry, reason },
+            ArchiveError::Read(error) => Self::Decompress(error),
+        }
+    }
 }

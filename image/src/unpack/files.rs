@@ -3,9 +3,9 @@
 
 use std::io::{self, BufRead, Read};
 
-use super::archive::{Archive, Kind};
-use super::error::{UnpackError, display_name};
+use super::error::UnpackError;
 use super::write::path_components;
+use crate::archive::{Archive, ArchiveError, Kind, Options, display_name};
 
 /// The maximum number of entries read.
 const FILES_MAX: usize = 100_000;
@@ -29,7 +29,7 @@ pub(crate) struct ListedFile {
 
 impl<R: BufRead> ArchiveFiles<R> {
     pub(crate) fn new(reader: R) -> ArchiveFiles<R> {
-        ArchiveFiles { archive: Archive::new(reader), listed: 0 }
+        ArchiveFiles { archive: Archive::new(reader, Options::IMAGE), listed: 0 }
     }
 
     /// Advances to the next file, skipping any unread data.
@@ -39,11 +39,13 @@ impl<R: BufRead> ArchiveFiles<R> {
             if self.listed > FILES_MAX {
                 return Err(UnpackError::Limit { reason: format!("it has more than {FILES_MAX} files") });
             }
+            entry.owner()?;
             let refused =
                 |reason: &str| UnpackError::Refused { entry: display_name(&entry.path), reason: reason.into() };
             let name = normalize_path(&entry.path).map_err(refused)?;
             let target = match entry.kind {
                 Kind::Directory => continue,
+                Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
                 Kind::File if entry.sparse.is_some() => return Err(refused("it is sparse")),
                 Kind::File => None,
                 Kind::HardLink => Some(normalize_path(&entry.link).map_err(refused)?),
@@ -64,24 +66,17 @@ impl<R: BufRead> ArchiveFiles<R> {
 
 impl<R: BufRead> Read for ArchiveFiles<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut filled = 0;
-        let read = self.archive.read_entry_data(buffer.len() as u64, |piece| {
-            buffer[filled..filled + piece.len()].copy_from_slice(piece);
-            filled += piece.len();
-            Ok(())
-        });
-        match read {
-            Ok(()) => Ok(filled),
-            Err(UnpackError::Decompress(error)) => Err(error),
-            Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
-        }
+        self.archive.read_data(buffer).map_err(|error| match error {
+            ArchiveError::Read(error) => error,
+            error => io::Error::new(io::ErrorKind::InvalidData, UnpackError::from(error)),
+        })
     }
 }
 
 /// Whether these first bytes of a file start a tar archive, compressed or not. One header is enough.
 pub(crate) fn is_archive(start: &[u8]) -> bool {
     match super::decompress(start) {
-        Ok((_, is_plain)) => !is_plain || Archive::new(start).read_header().is_ok(),
+        Ok((_, is_plain)) => !is_plain || Archive::new(start, Options::IMAGE).read_header().is_ok(),
         Err(_) => true,
     }
 }

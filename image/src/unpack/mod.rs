@@ -1,12 +1,12 @@
 //! Unpacks a layer archive into a directory that overlayfs can use.
 //!
 //! ```text
-//! compressed stream ─► [decompress: gzip, zstd, none; diff id] ─► [archive: entries] ─► [write, in tree]
+//! compressed stream ─► [decompress: gzip, zstd, none; diff id] ─► [archive: entries] ─► [write]
 //!                        a thread of its own                        another thread
 //! ```
 //!
 //! Invariants:
-//! - Nothing is written outside of the layer's root, whatever the archive says (see `tree`).
+//! - Nothing is written outside of the layer's root, whatever the archive says (see [`skep_common::confined`]).
 //! - Memory does not grow with the archive: buffers, names and counts are bounded.
 //! - Whiteouts become what overlayfs understands: a character device 0:0, or the attribute
 //!   `trusted.overlay.opaque` (`user.overlay.opaque` for an ordinary user); attributes of that family in the archive are
@@ -14,12 +14,9 @@
 //!
 //! Called by pull, with a directory that stays private until it is complete.
 
-mod archive;
 mod decompress;
 mod error;
 mod files;
-mod sparse;
-mod tree;
 mod write;
 
 pub use decompress::decompress;

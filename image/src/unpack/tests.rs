@@ -7,86 +7,11 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use proptest::prelude::*;
-use tar::{EntryType, Header};
+use tar::EntryType;
 
 use super::*;
+use crate::archive::tests::Builder;
 use crate::digest::Digest;
-
-/// An archive under construction; headers are written as given, also impossible ones.
-#[derive(Default)]
-struct Builder(Vec<u8>);
-
-impl Builder {
-    fn header(kind: EntryType, name: &str, size: u64) -> Header {
-        let mut header = Header::new_gnu();
-        let bytes = name.as_bytes();
-        header.as_old_mut().name[..bytes.len()].copy_from_slice(bytes);
-        header.set_entry_type(kind);
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(1_700_000_000);
-        header.set_size(size);
-        header
-    }
-
-    fn raw(mut self, mut header: Header, data: &[u8]) -> Builder {
-        header.set_cksum();
-        self.0.extend_from_slice(header.as_bytes());
-        self.0.extend_from_slice(data);
-        self.0.resize(self.0.len().next_multiple_of(512), 0);
-        self
-    }
-
-    fn file(self, name: &str, data: &str) -> Builder {
-        self.raw(Self::header(EntryType::Regular, name, data.len() as u64), data.as_bytes())
-    }
-
-    fn directory(self, name: &str, mode: u32) -> Builder {
-        let mut header = Self::header(EntryType::Directory, name, 0);
-        header.set_mode(mode);
-        self.raw(header, b"")
-    }
-
-    fn link(self, kind: EntryType, name: &str, target: &str) -> Builder {
-        let mut header = Self::header(kind, name, 0);
-        header.as_old_mut().linkname[..target.len()].copy_from_slice(target.as_bytes());
-        self.raw(header, b"")
-    }
-
-    fn symlink(self, name: &str, target: &str) -> Builder {
-        self.link(EntryType::Symlink, name, target)
-    }
-
-    fn hard_link(self, name: &str, target: &str) -> Builder {
-        self.link(EntryType::Link, name, target)
-    }
-
-    fn pax(self, records: &[(&str, &[u8])]) -> Builder {
-        let mut data = Vec::new();
-        for (key, value) in records {
-            let rest = key.len() + value.len() + 3;
-            let mut length = rest + 1;
-            while length != rest + length.to_string().len() {
-                length = rest + length.to_string().len();
-            }
-            data.extend_from_slice(format!("{length} {key}=").as_bytes());
-            data.extend_from_slice(value);
-            data.push(b'\n');
-        }
-        self.raw(Self::header(EntryType::XHeader, "pax", data.len() as u64), &data)
-    }
-
-    fn gnu_long(self, kind: EntryType, text: &str) -> Builder {
-        let data = format!("{text}\0");
-        self.raw(Self::header(kind, "././@LongLink", data.len() as u64), data.as_bytes())
-    }
-
-    fn end(mut self) -> Vec<u8> {
-        self.0.resize(self.0.len() + 1024, 0);
-        self.0
-    }
-}
 
 struct Unpacked {
     directory: tempfile::TempDir,
@@ -610,4 +535,9 @@ fn a_pre_posix_entry_with_a_trailing_slash_is_a_directory() {
     let mut header = Builder::header(EntryType::Regular, "old/", 0);
     header.as_old_mut().linkflag = [0];
     assert!(unpack_bytes(&Builder::default().raw(header, b"").end()).ok().path("old").is_dir());
+}
+
+#[test]
+fn times_are_clamped_to_what_file_systems_store() {
+    assert_eq!(write::time_changes((99_999_999_999_999_999, 0)).mtime, Some((1 << 40, 0)));
 }

@@ -1,21 +1,25 @@
 //! Writes the entries of an archive into a tree.
 //!
-//! Entries are interpreted as by moby's `pkg/archive`. Ownership is set first, then xattrs, then mode: each would
-//! otherwise clear the later ones. Directory mtimes are set last, once nothing more is written into them.
+//! Entries are interpreted as by moby's `pkg/archive`. Directory mtimes are set last, once nothing more is written into them.
 
+use std::ffi::OsStr;
 use std::io::{self, BufRead};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
+use skep_common::attributes::{Changes, Step, Target};
+use skep_common::confined::{Cursor, Links, ResolveError};
 use skep_common::id_map::IdMap;
 use skep_common::overlay;
 
-use super::archive::{Archive, Entry, Kind};
-use super::error::{UnpackError, display_name};
-use super::tree::{self, DEPTH_MAX, Tree, WalkError};
+use super::error::UnpackError;
+use crate::archive::{Archive, Entry, Kind, Options, display_name};
 
+/// Maximum directory depth, which also bounds the open directories per layer.
+const DEPTH_MAX: usize = 255;
 const ENTRIES_MAX: u64 = if cfg!(test) { 10_000 } else { 4_000_000 };
 const PATH_BYTES_MAX: usize = 4095;
 /// Maximum total bytes of directory names, which are held in memory until unpacking ends.
@@ -37,9 +41,9 @@ const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 /// Unpacks an archive into an empty directory, and returns the size of its files in bytes.
 pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackError> {
     let opening = |source| UnpackError::Write { operation: "open the root for", entry: "/".into(), source };
-    let tree = Tree::open(root).map_err(opening)?;
+    let root = open_directory(fs::CWD, root.as_os_str().as_bytes()).map_err(io::Error::from).map_err(opening)?;
     let mut writer = Writer {
-        tree,
+        tree: Cursor::new(root.into(), Links::FollowUnlessAboveRoot, DEPTH_MAX),
         owners: Owners::detect_from_id_map(),
         opaque: overlay::opaque_attribute(),
         directories: Vec::new(),
@@ -47,7 +51,7 @@ pub(crate) fn unpack(reader: impl BufRead, root: &Path) -> Result<u64, UnpackErr
         written: 0,
         next_check: 0,
     };
-    let mut archive = Archive::new(reader);
+    let mut archive = Archive::new(reader, Options::IMAGE);
     let mut entries = 0;
     while let Some(entry) = archive.next_entry()? {
         entries += 1;
@@ -73,17 +77,10 @@ impl Owners {
     fn detect_from_id_map() -> Self {
         if IdMap::of_users().is_single() { Self::Caller } else { Self::Named }
     }
-
-    fn ids_for(self, entry: &Entry) -> (Option<Uid>, Option<Gid>) {
-        match self {
-            Self::Named => (Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid))),
-            Self::Caller => (None, None),
-        }
-    }
 }
 
 struct Writer {
-    tree: Tree,
+    tree: Cursor,
     owners: Owners,
     /// The xattr that marks an overlayfs directory as opaque.
     opaque: &'static str,
@@ -124,19 +121,33 @@ fn rejected_entry_error(name: &[u8], reason: impl Into<String>) -> UnpackError {
     UnpackError::Refused { entry: display_name(name), reason: reason.into() }
 }
 
-fn walk_error(name: &[u8], error: WalkError) -> UnpackError {
+/// The reason, if the error counts as an attempt to escape.
+fn escape_reason(error: &ResolveError) -> Option<&'static str> {
     match error {
-        WalkError::Escape(reason) => escape_error(name, reason),
-        WalkError::NotDirectory(step) => {
+        ResolveError::Escape => Some("a symbolic link in its path leads above the root"),
+        ResolveError::Symlink(_) => Some("there are too many symbolic links in its path"),
+        ResolveError::TooDeep => Some("it is nested too deeply"),
+        ResolveError::NotDirectory(_) | ResolveError::NotFound | ResolveError::Io(_) => None,
+    }
+}
+
+fn walk_error(name: &[u8], error: ResolveError) -> UnpackError {
+    match (escape_reason(&error), error) {
+        (Some(reason), _) => escape_error(name, reason),
+        (None, ResolveError::NotDirectory(step)) => {
             rejected_entry_error(name, format!("its path component {step:?} is not a directory"))
         }
-        WalkError::Missing => rejected_entry_error(name, "a directory on its way is missing"),
-        WalkError::Io(source) => UnpackError::Write { operation: "walk to", entry: display_name(name), source },
+        (None, error) => UnpackError::Write { operation: "walk to", entry: display_name(name), source: error.into() },
     }
 }
 
 impl Writer {
     fn write_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> Result<(), UnpackError> {
+        // Whiteouts and skipped entries must be valid too.
+        if let Kind::Unknown(flag) = entry.kind {
+            return Err(entry.unknown_type_error(flag).into());
+        }
+        entry.owner()?;
         let path = path_components(&entry.path).map_err(|reason| escape_error(&entry.path, reason))?;
         let Some((name, parents)) = path.split_last() else {
             return self.write_root_attributes(entry);
@@ -153,7 +164,7 @@ impl Writer {
             Kind::File => self.write_file(archive, entry, parents, name),
             Kind::HardLink => self.write_hard_link(entry, parents, name),
             Kind::Symlink => self.write_symlink(entry, parents, name),
-            Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => self.write_special_file(entry, parents, name),
+            _ => self.write_special_file(entry, parents, name),
         }
     }
 
@@ -167,7 +178,10 @@ impl Writer {
     }
 
     fn walk_to_parent_directory(&mut self, entry: &Entry, parents: &[&[u8]]) -> Result<BorrowedFd<'_>, UnpackError> {
-        self.tree.walk_to_directory(parents, true).map_err(|error| walk_error(&entry.path, error))
+        self.tree
+            .open_directory(&parents.join(&b'/'), true)
+            .map(AsFd::as_fd)
+            .map_err(|error| walk_error(&entry.path, error))
     }
 
     fn write_whiteout(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
@@ -248,8 +262,7 @@ impl Writer {
                     .map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
             }
         }
-        apply_metadata(file.as_fd(), entry, self.owners)?;
-        fs::futimens(&file, &to_timestamps(entry.mtime)).map_err(|errno| write_error("set the times of", entry, errno))
+        apply_metadata(file.as_fd(), entry, self.owners)
     }
 
     fn copy_file_data(
@@ -307,11 +320,15 @@ impl Writer {
             return Err(rejected_entry_error(&entry.path, target() + " is the root"));
         };
         let missing = || escape_error(&entry.path, target() + " is not in the layer");
-        let target_parent = match self.tree.walk_to_directory(target_parents, false) {
-            Ok(parent) => parent.try_clone_to_owned(),
-            Err(WalkError::Missing | WalkError::NotDirectory(_)) => return Err(missing()),
-            Err(WalkError::Escape(reason)) => return Err(escape_error(&entry.path, format!("{}: {reason}", target()))),
-            Err(error) => return Err(walk_error(&entry.path, error)),
+        let target_parent = match self.tree.open_directory(&target_parents.join(&b'/'), false) {
+            Ok(parent) => parent.try_clone(),
+            Err(ResolveError::NotFound | ResolveError::NotDirectory(_)) => return Err(missing()),
+            Err(error) => {
+                return Err(match escape_reason(&error) {
+                    Some(reason) => escape_error(&entry.path, format!("{}: {reason}", target())),
+                    None => walk_error(&entry.path, error),
+                });
+            }
         };
         let failed = |source| UnpackError::Write { operation: "link", entry: display_name(&entry.path), source };
         let target_parent = target_parent.map_err(failed)?;
@@ -332,59 +349,54 @@ impl Writer {
     }
 
     fn write_symlink(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let owners = self.owners;
+        let changes = metadata_changes(entry, self.owners)?;
         if entry.link.contains(&0) || entry.link.is_empty() || entry.link.len() > PATH_BYTES_MAX {
             return Err(rejected_entry_error(&entry.path, "its target is empty, too long, or contains a zero byte"));
         }
         let parent = self.walk_to_parent_directory(entry, parents)?;
         let made = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
-            .and_then(|()| chown_entry(parent, name, entry, owners))
-            .and_then(|()| fs::utimensat(parent, name, &to_timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW));
+            .and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno));
         made.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
     fn write_special_file(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
-        let owners = self.owners;
+        let changes = metadata_changes(entry, self.owners)?;
         let parent = self.walk_to_parent_directory(entry, parents)?;
         let kind = match entry.kind {
             Kind::CharacterDevice => FileType::CharacterDevice,
             Kind::BlockDevice => FileType::BlockDevice,
             _ => FileType::Fifo,
         };
-        let device = fs::makedev(entry.device.0, entry.device.1);
-        let mode = Mode::from_raw_mode(entry.mode);
+        let device = fs::makedev(entry.device.0.unwrap_or(0), entry.device.1.unwrap_or(0));
         let made = create_or_replace(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
         if made == Err(Errno::PERM) && kind != FileType::Fifo {
             // In a user namespace devices cannot be made; images carry them without needing them.
             tracing::debug!(entry = %display_name(&entry.path), "skipping device node: not permitted");
             return Ok(());
         }
-        made.and_then(|()| chown_entry(parent, name, entry, owners))
-            .and_then(|()| fs::chmodat(parent, name, mode, AtFlags::empty()))
-            .and_then(|()| fs::utimensat(parent, name, &to_timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW))
+        made.and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno))
             .map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
     /// Removes entries that only served as hard link targets, and sets directory timestamps.
     fn finalize_directories(mut self) -> Result<u64, UnpackError> {
-        tree::remove_entry_recursively(self.tree.root(), AUFS_LINKS).map_err(|errno| UnpackError::Write {
+        remove_entry_recursively(self.tree.root(), AUFS_LINKS).map_err(|errno| UnpackError::Write {
             operation: "remove",
             entry: display_name(AUFS_LINKS),
             source: errno.into(),
         })?;
         for (path, mtime) in std::mem::take(&mut self.directories) {
-            let steps: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|step| !step.is_empty()).collect();
-            match self.tree.walk_to_directory(&steps, false) {
+            match self.tree.open_directory(&path, false) {
                 Ok(directory) => {
-                    fs::futimens(directory, &to_timestamps(mtime)).map_err(|errno| UnpackError::Write {
+                    time_changes(mtime).apply(Target::Open(directory.as_fd())).map_err(|error| UnpackError::Write {
                         operation: "set the times of",
                         entry: display_name(&path),
-                        source: errno.into(),
+                        source: error.into(),
                     })?
                 }
+                Err(error @ ResolveError::Io(_)) => return Err(walk_error(&path, error)),
                 // A later entry of the archive took its place.
-                Err(WalkError::Missing | WalkError::NotDirectory(_) | WalkError::Escape(_)) => {}
-                Err(error) => return Err(walk_error(&path, error)),
+                Err(_) => {}
             }
         }
         Ok(self.written)
@@ -397,8 +409,8 @@ fn write_error(operation: &'static str, entry: &Entry, errno: Errno) -> UnpackEr
 
 /// The kernel returns only EINVAL for an owner that is not mapped in the user namespace; this explains it.
 fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
-    let is_known = || IdMap::of_users().contains(entry.uid) && IdMap::of_groups().contains(entry.gid);
-    if errno != Errno::INVAL || is_known() {
+    let is_known = |(uid, gid)| IdMap::of_users().contains(uid) && IdMap::of_groups().contains(gid);
+    if errno != Errno::INVAL || entry.owner().is_ok_and(is_known) {
         return errno.into();
     }
     io::Error::other(format!(
@@ -411,7 +423,7 @@ fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
 fn create_or_replace<T>(parent: BorrowedFd<'_>, name: &[u8], make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
     match make() {
         Err(Errno::EXIST) => {
-            tree::remove_entry_recursively(parent, name)?;
+            remove_entry_recursively(parent, name)?;
             make()
         }
         made => made,
@@ -432,8 +444,8 @@ fn create_or_open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(Owne
         Err(Errno::EXIST) => match open_directory(parent, name) {
             Ok(directory) => return Ok((directory, false)),
             Err(_) => {
-                opaque = tree::is_whiteout(parent, name);
-                tree::remove_entry_recursively(parent, name)?;
+                opaque = is_whiteout(parent, name);
+                remove_entry_recursively(parent, name)?;
                 make()?;
             }
         },
@@ -447,23 +459,31 @@ fn mark_directory_opaque(directory: BorrowedFd<'_>, entry: &Entry, attribute: &s
         .map_err(|errno| write_error("mark as opaque the directory of", entry, errno))
 }
 
-fn chown_entry(parent: BorrowedFd<'_>, name: &[u8], entry: &Entry, owners: Owners) -> Result<(), Errno> {
-    let (uid, gid) = owners.ids_for(entry);
-    fs::chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
+/// An entry's owner, mode and times. A directory gets its times later.
+fn metadata_changes(entry: &Entry, owners: Owners) -> Result<Changes<'static>, UnpackError> {
+    let times = if entry.kind == Kind::Directory { Changes::default() } else { time_changes(entry.mtime) };
+    let owner = matches!(owners, Owners::Named).then_some(entry.owner()?);
+    Ok(Changes { owner, mode: (entry.kind != Kind::Symlink).then_some(entry.mode), ..times })
 }
 
-/// Owner, attributes and mode of an open file or directory.
+/// Sets the metadata of an open file or directory, including its extended attributes.
 fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result<(), UnpackError> {
-    let (uid, gid) = owners.ids_for(entry);
-    fs::fchown(file, uid, gid).map_err(|errno| write_error("set the owner of", entry, errno))?;
-    for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name)) {
-        match fs::fsetxattr(file, name.as_slice(), value, XattrFlags::empty()) {
-            // Not every file system has every attribute, and images are usable without.
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::PERM) => {}
-            Err(errno) => return Err(write_error("set an attribute of", entry, errno)),
-        }
-    }
-    fs::fchmod(file, Mode::from_raw_mode(entry.mode)).map_err(|errno| write_error("set the mode of", entry, errno))
+    let allowed = entry.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name));
+    let changes = Changes {
+        xattrs: allowed.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
+        // Not every file system has every attribute, and images are usable without.
+        ignored_xattr_errors: &[Errno::OPNOTSUPP, Errno::PERM],
+        ..metadata_changes(entry, owners)?
+    };
+    changes.apply(Target::Open(file)).map_err(|error| {
+        let operation = match error.step {
+            Step::Owner => "set the owner of",
+            Step::Xattr(_) => "set an attribute of",
+            Step::Mode => "set the mode of",
+            Step::Times => "set the times of",
+        };
+        write_error(operation, entry, error.errno)
+    })
 }
 
 /// Which extended attributes an image may set. The others affect the host, not the container: `trusted.overlay.*` would
@@ -473,7 +493,22 @@ fn is_allowed_xattr(name: &[u8]) -> bool {
     kept && !name.starts_with(b"user.overlay.") && !name.contains(&0)
 }
 
-fn to_timestamps((seconds, nanoseconds): (i64, u32)) -> Timestamps {
-    let time = Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() };
-    Timestamps { last_access: time, last_modification: time }
+/// Sets both times, clamped to the range that file systems can store.
+pub(super) fn time_changes((seconds, nanoseconds): (i64, u32)) -> Changes<'static> {
+    const SECONDS_MAX: i64 = 1 << 40;
+    let time = Some((seconds.clamp(-SECONDS_MAX, SECONDS_MAX), nanoseconds));
+    Changes { atime: time, mtime: time, ..Changes::default() }
+}
+
+/// Removes an entry, recursively if it is a directory. A missing entry is not an error.
+fn remove_entry_recursively(directory: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
+    // Only the check for mount points fails without an error number.
+    skep_common::files::remove_tree_at(directory, OsStr::from_bytes(name))
+        .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::BUSY))
+}
+
+/// Whether a name is an overlayfs whiteout: a character device 0:0.
+fn is_whiteout(directory: BorrowedFd<'_>, name: &[u8]) -> bool {
+    fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0)
 }

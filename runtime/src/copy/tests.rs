@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt, symlink};
 use std::path::PathBuf;
 
 use nix::mount::{MsFlags, mount};
@@ -422,4 +422,39 @@ fn an_archive_may_end_without_padding() {
     put(&to, "/", &archive[..516]).unwrap();
     assert_eq!(fs::read(to.path("file")).unwrap(), b"text");
     assert!(put(&to, "/", &archive[..515]).is_err());
+}
+
+#[test]
+fn sparse_files_of_gnu_tar_are_extracted_in_every_format() {
+    let from = Place::new();
+    let file = fs::File::create(from.path("sparse")).unwrap();
+    file.write_all_at(b"data", 100_000).unwrap();
+    file.set_len(300_000).unwrap();
+    for format in ["-Hgnu", "-Hpax --sparse-version=0.0", "-Hpax --sparse-version=0.1", "-Hpax --sparse-version=1.0"] {
+        let (mut tar, to) = (std::process::Command::new("tar"), Place::new());
+        tar.current_dir(from.path("")).args(format.split(' ')).args(["-Scf", "-", "sparse"]);
+        put(&to, "/", &tar.output().unwrap().stdout).unwrap();
+        assert!(fs::read(to.path("sparse")).unwrap() == fs::read(from.path("sparse")).unwrap(), "{format}");
+    }
+}
+
+#[test]
+fn fifos_long_names_and_capabilities_with_a_newline_byte_are_copied() {
+    let (from, to, long) = (Place::new(), Place::new(), "n".repeat(200));
+    let capability = b"\x01\0\0\x02\0\x0a\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    nix::unistd::mkfifo(&from.path("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    fs::write(from.path(&long), "").unwrap();
+    xattr::set(from.path(&long), pack::CAPABILITY, capability).unwrap();
+    put(&to, "/", &packed(&from, "/.", false)).unwrap();
+    assert!(fs::metadata(to.path("fifo")).unwrap().file_type().is_fifo());
+    assert_eq!(xattr::get(to.path(&long), pack::CAPABILITY).unwrap().unwrap(), capability);
+}
+
+#[test]
+fn label_or_global_header_does_not_remove_a_file_of_the_same_name() {
+    let to = Place::new();
+    fs::write(to.path("file"), "").unwrap();
+    put(&to, "/", &hostile(&[("file", tar::EntryType::new(b'V'), ""), ("file", tar::EntryType::XGlobalHeader, "")]))
+        .unwrap();
+    assert_eq!(to.names(""), ["file"]);
 }

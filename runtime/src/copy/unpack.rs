@@ -1,25 +1,22 @@
 //! Unpacks a tar archive into files, safely even if it is malicious.
 
-use std::cell::Cell;
 use std::ffi::{CString, OsStr};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat};
-use nix::sys::stat::{
-    FchmodatFlags, FileStat, Mode, SFlag, UtimensatFlags, fchmodat, fstat, fstatat, makedev, mkdirat, mknodat,
-    utimensat,
-};
-use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, fchownat, linkat, symlinkat};
-use tar::{Archive, Entry, EntryType};
-use xattr::FileExt;
+use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat, mknodat};
+use nix::unistd::{linkat, symlinkat};
+use skep_common::attributes::{self, Changes};
+use skep_image::archive::{Archive, Entry, Kind, Options};
 
-use super::{LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
-use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
+use super::pack::CAPABILITY;
+use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
+use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 
 /// The maximum number of symbolic links followed to a destination.
 const LINKS_MAX: usize = 40;
@@ -80,26 +77,6 @@ struct Target {
     name: Option<String>,
 }
 
-/// Supplies the padding of an archive that ends right after an entry's data, since Go reads such archives.
-struct PaddedReader<'a> {
-    inner: &'a mut dyn Read,
-    position: u64,
-    /// The offset at which the current entry's data ends.
-    data_end: &'a Cell<u64>,
-}
-
-impl Read for PaddedReader<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut count = self.inner.read(buffer)?;
-        if count == 0 && self.position >= self.data_end.get() {
-            let missing = self.data_end.get().next_multiple_of(512).saturating_sub(self.position);
-            count = io::repeat(0).take(missing).read(buffer)?;
-        }
-        self.position += count as u64;
-        Ok(count)
-    }
-}
-
 fn unpack_archive(
     root: &Root,
     path: &str,
@@ -108,25 +85,33 @@ fn unpack_archive(
     owners: Owners,
     place: impl FnOnce(&Target) -> io::Result<(Root, String)>,
 ) -> io::Result<usize> {
-    let data_end = Cell::new(0);
-    let mut archive = Archive::new(PaddedReader { inner: archive, position: 0, data_end: &data_end });
-    let mut entries = archive.entries()?;
+    let mut archive = Archive::new(BufReader::with_capacity(CHUNK_BYTES, archive), Options::FILES);
     // Where nothing is put, the place is still looked at.
-    let mut first = entries.next().transpose()?;
-    let is_directory = first.as_ref().is_none_or(|entry| entry.header().entry_type() == EntryType::Directory);
+    let mut next = next_known_entry(&mut archive)?;
+    let is_directory = next.as_ref().is_none_or(|entry| entry.kind == Kind::Directory);
     let target = resolve_copy_destination(root, path, is_directory, placement)?;
     let (root, directory) = place(&target)?;
     let replaces = placement == Placement::InPlaceOf;
     let mut unpacker =
         Unpacker { root, directory, base: None, owners, replaces, parent: None, times: Vec::new(), left_out: 0 };
-    if let (Some(name), Some(entry)) = (target.name, &first) {
-        unpacker.base = Some((path_components(&entry.path_bytes())?, name));
+    if let (Some(name), Some(entry)) = (target.name, &next) {
+        unpacker.base = Some((path_components(&entry.path)?, name));
     }
-    while let Some(mut entry) = first.take().map(Ok).or_else(|| entries.next()).transpose()? {
-        data_end.set(entry.raw_file_position().saturating_add(entry.size()));
-        unpacker.unpack_entry(&mut entry)?;
+    while let Some(entry) = next {
+        unpacker.unpack_entry(&mut archive, &entry)?;
+        next = next_known_entry(&mut archive)?;
     }
     Ok(unpacker.restore_directory_times())
+}
+
+/// Skips entries that are not files of any type, such as the archive's label.
+fn next_known_entry(archive: &mut Archive<impl BufRead>) -> io::Result<Option<Entry>> {
+    loop {
+        match archive.next_entry()? {
+            Some(Entry { kind: Kind::Unknown(_), .. }) => {}
+            entry => return Ok(entry),
+        }
+    }
 }
 
 /// Works out, as `docker cp` does, what a copy is called at its destination.
@@ -182,7 +167,7 @@ struct Unpacker {
     /// The directory of the entry before, which is often that of the next.
     parent: Option<(String, OwnedFd)>,
     /// Directory modification times, which are set last, after all entries are written.
-    times: Vec<(String, TimeSpec)>,
+    times: Vec<(String, (i64, u32))>,
     /// The number of skipped devices.
     left_out: usize,
 }
@@ -217,24 +202,25 @@ impl Unpacker {
         steps
     }
 
-    fn unpack_entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let mut steps = self.rebase_entry_path(path_components(&entry.path_bytes())?);
+    fn unpack_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> io::Result<()> {
+        let mut steps = self.rebase_entry_path(path_components(&entry.path)?);
         // The directory that is there already.
         let Some(name) = steps.pop() else { return Ok(()) };
         let parent = format!("{}/{}", self.directory.trim_end_matches('/'), steps.join("/"));
         let path = format!("{}/{name}", parent.trim_end_matches('/'));
-        self.create_entry(entry, parent, &name, &path).map_err(with_path_context(&path))
+        self.create_entry(archive, entry, parent, &name, &path).map_err(with_path_context(&path))
     }
 
     fn create_entry(
         &mut self,
-        entry: &mut Entry<'_, impl Read>,
+        archive: &mut Archive<impl BufRead>,
+        entry: &Entry,
         parent: String,
         name: &str,
         path: &str,
     ) -> io::Result<()> {
-        let kind = entry.header().entry_type();
-        if self.owners == Owners::Caller && matches!(kind, EntryType::Char | EntryType::Block) {
+        let kind = entry.kind;
+        if self.owners == Owners::Caller && matches!(kind, Kind::CharacterDevice | Kind::BlockDevice) {
             self.left_out += 1;
             return Ok(());
         }
@@ -245,85 +231,59 @@ impl Unpacker {
         let Some((_, parent)) = &self.parent else { return Ok(()) };
         let own = CString::new(name)?;
         let present = fstatat(parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
-        let merges =
-            remove_conflicting_entry(parent, &own, present.as_ref(), kind == EntryType::Directory, self.replaces)?;
+        let merges = remove_conflicting_entry(parent, &own, present.as_ref(), kind == Kind::Directory, self.replaces)?;
+        let private = Mode::S_IRUSR | Mode::S_IWUSR;
+        let mknod = |kind, device| mknodat(parent, own.as_c_str(), kind, private, device);
         match kind {
-            EntryType::Directory if merges => {}
-            EntryType::Directory => mkdirat(parent, own.as_c_str(), Mode::S_IRWXU)?,
-            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+            Kind::Directory if merges => {}
+            Kind::Directory => mkdirat(parent, own.as_c_str(), Mode::S_IRWXU)?,
+            Kind::File => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let mut file = File::from(openat(parent, own.as_c_str(), flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
-                io::copy(entry, &mut file)?;
-                return self.apply_attributes(entry, parent, &own, Some(&file));
+                let file = File::from(openat(parent, own.as_c_str(), flags, private)?);
+                write_content(archive, entry, &file)?;
+                return self.apply_attributes(entry, attributes::Target::Open(file.as_fd()));
             }
-            EntryType::Symlink => {
-                let target = entry.link_name_bytes().unwrap_or_default();
-                symlinkat(&*target, parent, own.as_c_str())?;
-            }
-            EntryType::Link => {
-                let first = entry.link_name_bytes().unwrap_or_default().into_owned();
-                return self.create_hard_link(&first, parent, &own);
-            }
-            EntryType::Fifo | EntryType::Char | EntryType::Block => {
-                let number = |part: Option<u32>| u64::from(part.unwrap_or_default());
-                let device = makedev(number(entry.header().device_major()?), number(entry.header().device_minor()?));
-                let kind = match kind {
-                    EntryType::Fifo => SFlag::S_IFIFO,
-                    EntryType::Char => SFlag::S_IFCHR,
-                    _ => SFlag::S_IFBLK,
-                };
-                mknodat(parent, own.as_c_str(), kind, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
-            }
-            // What describes others.
-            _ => return Ok(()),
+            Kind::Symlink => symlinkat(entry.link.as_slice(), parent, own.as_c_str())?,
+            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &own),
+            Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
+            Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
+            Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
+            Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
         }
-        self.apply_attributes(entry, parent, &own, None)?;
-        if kind == EntryType::Directory {
-            self.times.push((path.to_owned(), entry_mtime(entry)));
+        self.apply_attributes(entry, attributes::Target::Entry(parent.as_fd(), name.as_bytes()))?;
+        if kind == Kind::Directory {
+            self.times.push((path.to_owned(), entry.mtime));
         }
         Ok(())
     }
 
-    /// Sets owner, mode and times, in that order: each step would undo the later ones.
-    fn apply_attributes(
-        &self,
-        entry: &mut Entry<'_, impl Read>,
-        parent: &OwnedFd,
-        own: &CString,
-        file: Option<&File>,
-    ) -> io::Result<()> {
-        let id = |id: u64| u32::try_from(id).map_err(|_| io::Error::other("its uid or gid is too large"));
+    /// Sets the owner, mode and times, and a regular file's capabilities.
+    fn apply_attributes(&self, entry: &Entry, target: attributes::Target<'_>) -> io::Result<()> {
+        let id = |id: i128| u32::try_from(id).map_err(|_| io::Error::other("its uid or gid is too large"));
         let owner = match self.owners {
-            Owners::OfArchive => Some((id(entry.header().uid()?)?, id(entry.header().gid()?)?)),
-            Owners::Given(user, group) => Some((user, group)),
+            Owners::OfArchive => Some(self.host_owner(id(entry.uid)?, id(entry.gid)?)?),
+            Owners::Given(user, group) => Some(self.host_owner(user, group)?),
             Owners::Caller => None,
         };
-        if let Some((user, group)) = owner {
-            let seen = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
-            let missing = || io::Error::other(format!("its owner {user}:{group} is not mapped in the container"));
-            let (user, group) = seen.ok_or_else(missing)?;
-            let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
-            fchownat(parent, own.as_c_str(), Some(Uid::from_raw(user)), Some(Gid::from_raw(group)), flags)?;
-        }
-        if entry.header().entry_type() != EntryType::Symlink {
-            // Drop setuid and setgid, so that a program does not run as the user who copied it.
-            let allowed = if owner.is_some() { 0o7777 } else { 0o1777 };
-            let mode = Mode::from_bits_truncate(entry.header().mode()? & allowed);
-            match file {
-                Some(file) => nix::sys::stat::fchmod(file, mode)?,
-                None => change_mode(parent, own, mode)?,
-            }
-        }
-        if let Some(file) = file {
-            for extension in entry.pax_extensions()?.into_iter().flatten() {
-                let extension = extension?;
-                if extension.key_bytes() == b"SCHILY.xattr.security.capability" && owner.is_some() {
-                    file.set_xattr("security.capability", extension.value_bytes())?;
-                }
-            }
-        }
-        let time = entry_mtime(entry);
-        Ok(utimensat(parent, own.as_c_str(), &time, &time, UtimensatFlags::NoFollowSymlink)?)
+        // Drop setuid and setgid, so that a program does not run as the user who copied it.
+        let allowed = if owner.is_some() { 0o7777 } else { 0o1777 };
+        let keeps_capabilities = owner.is_some() && entry.kind == Kind::File;
+        let xattrs = entry.xattrs.iter().filter(|(name, _)| keeps_capabilities && name == CAPABILITY.as_bytes());
+        let changes = Changes {
+            owner,
+            xattrs: xattrs.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
+            ignored_xattr_errors: &[],
+            mode: (entry.kind != Kind::Symlink).then_some(entry.mode & allowed),
+            atime: Some(entry.mtime),
+            mtime: Some(entry.mtime),
+        };
+        Ok(changes.apply(target)?)
+    }
+
+    /// Maps the container's IDs to those that this process sees.
+    fn host_owner(&self, user: u32, group: u32) -> io::Result<(u32, u32)> {
+        let mapped = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
+        mapped.ok_or_else(|| io::Error::other(format!("its owner {user}:{group} is not mapped in the container")))
     }
 
     /// Creates a hard link to a previously unpacked file.
@@ -344,26 +304,21 @@ impl Unpacker {
     fn restore_directory_times(self) -> usize {
         for (path, time) in self.times.iter().rev() {
             if let Ok(found) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
-                let path = descriptor_path(&found);
-                utimensat(AT_FDCWD, path.as_str(), time, time, UtimensatFlags::FollowSymlink).ok();
+                let changes = Changes { atime: Some(*time), mtime: Some(*time), ..Changes::default() };
+                changes.apply(attributes::Target::Handle(found.as_fd())).ok();
             }
         }
         self.left_out
     }
 }
 
-/// Changes a device's mode. That is only possible by path, so the path of its own descriptor is used.
-fn change_mode(parent: &OwnedFd, own: &CString, mode: Mode) -> io::Result<()> {
-    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let found = openat(parent, own.as_c_str(), flags, Mode::empty())?;
-    if file_type_of(&fstat(&found)?) == SFlag::S_IFLNK {
-        return Err(Errno::ELOOP.into());
+/// Writes the current entry's data to an empty file. A sparse file keeps its holes.
+fn write_content(archive: &mut Archive<impl BufRead>, entry: &Entry, file: &File) -> io::Result<()> {
+    for &(mut offset, length) in entry.sparse.as_deref().unwrap_or(&[(0, entry.size)]) {
+        archive
+            .read_entry_data(length, |piece| file.write_all_at(piece, offset).map(|()| offset += piece.len() as u64))?;
     }
-    Ok(fchmodat(AT_FDCWD, descriptor_path(&found).as_str(), mode, FchmodatFlags::FollowSymlink)?)
-}
-
-fn entry_mtime(entry: &Entry<'_, impl Read>) -> TimeSpec {
-    TimeSpec::new(i64::try_from(entry.header().mtime().unwrap_or_default()).unwrap_or_default(), 0)
+    if entry.sparse.is_some() { file.set_len(entry.size) } else { Ok(()) }
 }
 
 /// Removes a conflicting file; returns true if a directory merges into an existing one. With `replaces`, directories

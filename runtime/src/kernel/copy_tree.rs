@@ -20,9 +20,10 @@ use std::path::PathBuf;
 use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat};
-use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags, fchmod, fstat, fstatat, futimens, mkdirat, utimensat};
+use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags, fstat, fstatat, mkdirat, utimensat};
 use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, Whence, fchown, fchownat, linkat, lseek, symlinkat};
+use nix::unistd::{Gid, Uid, Whence, fchownat, linkat, lseek, symlinkat};
+use skep_common::attributes::{Changes, Target};
 use skep_common::files::mount_id;
 use xattr::FileExt;
 
@@ -202,12 +203,16 @@ fn seek(file: &File, position: u64, whence: Whence) -> Result<u64, Errno> {
 /// Gives a copy the owner, the mode, the extended attributes and the times of what it is a copy of.
 fn copy_attributes(from: &File, to: &File) -> io::Result<()> {
     let status = fstat(from)?;
-    // Changing the owner clears set-user-id bits and capabilities: those come after it.
-    fchown(to, Some(Uid::from_raw(status.st_uid)), Some(Gid::from_raw(status.st_gid)))?;
-    fchmod(to, Mode::from_bits_truncate(status.st_mode & 0o7777))?;
-    copy_xattrs(from, to)?;
-    let [read, written] = atime_and_mtime(&status);
-    Ok(futimens(to, &read, &written)?)
+    let xattrs = read_xattrs(from)?;
+    let changes = Changes {
+        owner: Some((status.st_uid, status.st_gid)),
+        xattrs: xattrs.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_slice()))).collect(),
+        ignored_xattr_errors: &[rustix::io::Errno::OPNOTSUPP],
+        mode: Some(status.st_mode),
+        atime: Some((status.st_atime, status.st_atime_nsec as u32)),
+        mtime: Some((status.st_mtime, status.st_mtime_nsec as u32)),
+    };
+    Ok(changes.apply(Target::Open(to.as_fd()))?)
 }
 
 /// When a file was last read, and last written.
@@ -215,26 +220,23 @@ fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
     [TimeSpec::new(status.st_atime, status.st_atime_nsec), TimeSpec::new(status.st_mtime, status.st_mtime_nsec)]
 }
 
-/// Copies the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
-fn copy_xattrs(from: &File, to: &File) -> io::Result<()> {
+/// Reads the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
+fn read_xattrs(from: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
     // Not every file system has them.
     let unknown = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);
     let names = match from.list_xattr() {
-        Err(error) if unknown(&error) => return Ok(()),
+        Err(error) if unknown(&error) => return Ok(Vec::new()),
         names => names?,
     };
     let is_meant = |name: &OsString| {
         let name = name.as_bytes();
         name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
     };
+    let mut xattrs = Vec::new();
     for name in names.filter(is_meant) {
-        let Some(value) = from.get_xattr(&name)? else { continue };
-        match to.set_xattr(&name, &value) {
-            Err(error) if unknown(&error) => {}
-            set => set?,
-        }
+        xattrs.extend(from.get_xattr(&name)?.map(|value| (name, value)));
     }
-    Ok(())
+    Ok(xattrs)
 }
 
 #[cfg(test)]

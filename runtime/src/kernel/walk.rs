@@ -1,47 +1,17 @@
-//! Resolves paths inside a container from outside, one component at a time, safe against symbolic link attacks and
-//! races.
+//! A container's root directory, seen from outside.
 //!
-//! The container may own every file below its root, and may change them while we walk (a volume
-//! shared with another container). So no path is ever handed to the kernel as a whole: each
-//! component is opened on its own without following links; links are followed here, inside the
-//! root; `..` goes back to the directory we came from, not to wherever it may have been moved.
-//! The result is a descriptor, and what is mounted is mounted onto that descriptor.
+//! [`skep_common::confined`] resolves the paths below it. The result is a descriptor, and mounts are made onto that descriptor.
 
-use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, open, openat, readlinkat};
-use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat};
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::{FileStat, Mode, SFlag};
+use skep_common::confined;
+pub(crate) use skep_common::confined::{Links, Missing, descriptor_path};
 
 use super::subids::OwnIds;
-
-/// Symbolic links followed in one walk, as the kernel's own limit.
-const LINKS_MAX: usize = 40;
-
-/// What to make when the path is missing. Missing parents become directories.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Missing {
-    /// Nothing: an error.
-    Fail,
-    /// A directory, mode 0755.
-    MakeDirectory,
-    /// An empty file, mode 0644.
-    MakeFile,
-}
-
-/// Whether symbolic links inside the container are followed (inside the container).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Links {
-    /// Yes, as the container itself would.
-    Follow,
-    /// Yes, but an absolute link, or one that leads above the root, is an error.
-    Beneath,
-    /// A link anywhere on the path is an error.
-    Refuse,
-}
 
 /// The root of a container, from outside.
 #[derive(Debug)]
@@ -54,7 +24,8 @@ pub(crate) struct Root {
 impl Root {
     /// Opens the directory itself (which is the host's, and trusted).
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self::from_fd(open(path, directory_open_flags(), Mode::empty())?))
+        let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        Ok(Self::from_fd(open(path, flags, Mode::empty())?))
     }
 
     /// A directory that is open already.
@@ -74,42 +45,7 @@ impl Root {
 
     /// Walks to `path` and returns it opened with O_PATH.
     pub(crate) fn resolve_path(&self, path: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
-        let mut rest: VecDeque<String> = path_components(path).collect();
-        let mut parents: Vec<OwnedFd> = Vec::with_capacity(rest.len());
-        let mut links_left = match links {
-            Links::Follow | Links::Beneath => LINKS_MAX,
-            Links::Refuse => 0,
-        };
-        let escapes = || io::Error::new(io::ErrorKind::InvalidInput, "path concatenation escapes the base directory");
-        while let Some(name) = rest.pop_front() {
-            if name == ".." {
-                if parents.pop().is_none() && links == Links::Beneath {
-                    return Err(escapes());
-                }
-                continue;
-            }
-            let directory = parents.last().unwrap_or(&self.fd).as_fd();
-            let last = rest.is_empty();
-            match open_component(directory, &name, last, missing)? {
-                Step::Opened(fd) => parents.push(fd),
-                Step::Link(target) => {
-                    links_left = links_left.checked_sub(1).ok_or(Errno::ELOOP)?;
-                    if target.starts_with('/') {
-                        if links == Links::Beneath {
-                            return Err(escapes());
-                        }
-                        parents.clear();
-                    }
-                    for component in path_components(&target).collect::<Vec<_>>().into_iter().rev() {
-                        rest.push_front(component);
-                    }
-                }
-            }
-        }
-        match parents.pop() {
-            Some(fd) => Ok(fd),
-            None => Ok(self.fd.try_clone()?),
-        }
+        Ok(confined::resolve(self.fd.as_fd(), path.as_bytes(), links, missing)?)
     }
 
     /// The real path of `found` relative to this root, with all links resolved.
@@ -121,84 +57,9 @@ impl Root {
     }
 }
 
-enum Step {
-    Opened(OwnedFd),
-    Link(String),
-}
-
-fn path_components(path: &str) -> impl Iterator<Item = String> + '_ {
-    path.split('/').filter(|component| !component.is_empty() && *component != ".").map(str::to_owned)
-}
-
-fn directory_open_flags() -> OFlag {
-    OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC
-}
-
-/// One component. A directory in the middle of a path costs one system call.
-fn open_component(directory: BorrowedFd<'_>, name: &str, last: bool, missing: Missing) -> io::Result<Step> {
-    // Several times, because another process may make or remove the entry between our calls.
-    for _ in 0..16 {
-        let flags = if last { OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC } else { directory_open_flags() };
-        match openat(directory, name, flags, Mode::empty()) {
-            Ok(fd) if !last => return Ok(Step::Opened(fd)),
-            Ok(fd) => {
-                let status = fstat(&fd)?;
-                if file_type_of(&status) != SFlag::S_IFLNK {
-                    return Ok(Step::Opened(fd));
-                }
-                return Ok(Step::Link(read_link(fd.as_fd(), "")?));
-            }
-            Err(Errno::ENOTDIR | Errno::ELOOP) => {
-                let status = match fstatat(directory, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
-                    Ok(status) => status,
-                    Err(Errno::ENOENT) => continue,
-                    Err(error) => return Err(error.into()),
-                };
-                return match file_type_of(&status) {
-                    SFlag::S_IFLNK => Ok(Step::Link(read_link(directory, name)?)),
-                    SFlag::S_IFDIR => continue,
-                    _ => Err(Errno::ENOTDIR.into()),
-                };
-            }
-            Err(Errno::ENOENT) => match (missing, last) {
-                (Missing::Fail, _) => return Err(Errno::ENOENT.into()),
-                (Missing::MakeFile, true) => make_file(directory, name)?,
-                _ => make_directory(directory, name)?,
-            },
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(Errno::EAGAIN.into())
-}
-
-fn make_directory(directory: BorrowedFd<'_>, name: &str) -> io::Result<()> {
-    match mkdirat(directory, name, Mode::from_bits_truncate(0o755)) {
-        Ok(()) | Err(Errno::EEXIST) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn make_file(directory: BorrowedFd<'_>, name: &str) -> io::Result<()> {
-    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    match openat(directory, name, flags, Mode::from_bits_truncate(0o644)) {
-        Ok(_) | Err(Errno::EEXIST) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn read_link(directory: BorrowedFd<'_>, name: &str) -> io::Result<String> {
-    let target = readlinkat(directory, name)?;
-    target.into_string().map_err(|_| io::Error::from(io::ErrorKind::InvalidData))
-}
-
 /// The file type in a stat result, such as `S_IFDIR`.
 pub(crate) fn file_type_of(status: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(status.st_mode) & SFlag::S_IFMT
-}
-
-/// The `/proc` path of one of this process's descriptors.
-pub(crate) fn descriptor_path(fd: &impl AsFd) -> String {
-    format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
 }
 
 #[cfg(test)]

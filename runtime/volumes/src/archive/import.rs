@@ -6,8 +6,9 @@ use std::path::Path;
 
 use rustix::fs::{self, AtFlags, Mode};
 use rustix::io::Errno;
+use skep_image::archive::{Archive, Options};
 
-use super::reader::{ArchiveReader, Member};
+use super::member::{Member, next_member, to_io_error};
 use crate::error::{Context, Error, Result, invalid_data};
 use crate::frames::Spool;
 use crate::tree::attributes::Attributes;
@@ -36,12 +37,12 @@ fn extract(input: &mut dyn Read, target: &Path) -> Result<()> {
         skep_image::UnpackError::Decompress(error) => read_error(error),
         other => read_error(io::Error::other(other)),
     })?;
-    let mut archive = ArchiveReader::new(BufReader::new(input));
+    let mut archive = Archive::new(BufReader::new(input), Options::VOLUME);
     let mut cursor = Cursor::new(create_empty_root(target)?);
     // Their attributes are set last, because members may come in any order.
     let mut directories = Spool::new(target).context("write to", target)?;
     let mut buffer = vec![0; BUFFER_BYTES];
-    while let Some((path, member)) = archive.next_member().map_err(read_error)? {
+    while let Some((path, member)) = next_member(&mut archive).map_err(read_error)? {
         match member {
             Member::Structure(structure) => {
                 create_structure(&mut cursor, &path, structure, &mut directories).context("extract", &path)?
@@ -50,10 +51,11 @@ fn extract(input: &mut dyn Read, target: &Path) -> Result<()> {
                 let file = clear_name(&mut cursor, &path)
                     .and_then(|parent| create_file(parent, path.name()))
                     .context("extract", &path)?;
-                for extent in extents {
-                    for offset in extent.clone().step_by(BUFFER_BYTES) {
-                        let data = &mut buffer[..BUFFER_BYTES.min((extent.end - offset) as usize)];
-                        archive.read_data(data).map_err(read_error)?;
+                for (start, length) in extents {
+                    let end = start + length;
+                    for offset in (start..end).step_by(BUFFER_BYTES) {
+                        let data = &mut buffer[..BUFFER_BYTES.min((end - offset) as usize)];
+                        archive.read_data(data).map_err(to_io_error).map_err(read_error)?;
                         write_sparse(&file, offset, data, 0).context("write", &path)?;
                     }
                 }

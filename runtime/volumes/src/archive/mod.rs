@@ -1,19 +1,19 @@
 //! Tar archives of a tree.
 //!
-//! The tar crate supplies only the header layout: it does not read PAX sparse files, and it accepts archives without an end marker.
+//! [`skep_image::archive`] reads them. They are written here, because the tar crate does not write PAX sparse files.
 
 mod acl;
 mod export;
 mod import;
+mod member;
 mod pax;
-mod reader;
 
 pub use export::export_tree;
 pub use import::import_tree;
 
 const BLOCK_BYTES: usize = 512;
-/// Limits the memory for the map of one sparse file.
-const EXTENTS_MAX: usize = 1 << 22;
+/// An export must not have more extents in one sparse file than an import accepts.
+const EXTENTS_MAX: usize = skep_image::archive::Options::VOLUME.sparse_runs_max;
 
 /// The number of bytes from `length` to the next block boundary.
 fn padding(length: u64) -> usize {

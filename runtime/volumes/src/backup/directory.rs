@@ -7,6 +7,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -15,12 +16,13 @@ use jiff::{SignedDuration, Timestamp};
 use rustic_core::FileType;
 use rustix::fs::{AtFlags, Mode, mkdirat, unlinkat};
 use rustix::io::Errno;
+use skep_common::confined::{Links, Missing, ResolveError, descriptor_path, resolve};
 use tempfile::NamedTempFile;
 
 use super::store::{CONFIG, OBJECT_BYTES_MAX, Object, Store, parse_object_name};
 use crate::error::{Context, Result, invalid_data};
 use crate::tree::content::read_up_to;
-use crate::tree::inode::{Inode, open_directory, open_root, proc_path};
+use crate::tree::inode::{Inode, open_directory, open_root};
 
 /// Objects are written here, and then renamed.
 const TEMPORARY_DIRECTORY: &str = "tmp";
@@ -39,17 +41,21 @@ impl DirectoryStore {
 
     /// Every access passes here. A root that has been removed is not created again.
     fn open_directory(&self, path: &str, create: bool) -> io::Result<File> {
-        let mut directory = File::open(self.root.join("."))?;
-        for name in path.split_terminator('/') {
-            if create && if_found(open_entry(&directory, name))?.is_none() {
-                match mkdirat(&directory, name, Mode::RWXU) {
-                    Ok(()) | Err(Errno::EXIST) => sync_directory(&directory)?,
+        let root = File::open(self.root.join("."))?;
+        match resolve(root.as_fd(), path.as_bytes(), Links::Refuse, Missing::Fail) {
+            Ok(found) => open_directory(&found.into(), OsStr::new(".")),
+            // The resolver's own directories would be neither private nor durable.
+            Err(ResolveError::NotFound) if create => {
+                let (parent, name) = self.open_parent(path.trim_end_matches('/'), true)?;
+                match mkdirat(&parent, name, Mode::RWXU) {
+                    Ok(()) | Err(Errno::EXIST) => sync_directory(&parent)?,
                     Err(error) => return Err(error.into()),
                 }
+                self.open_directory(path, false)
             }
-            directory = open_directory(&open_entry(&directory, name)?.handle, OsStr::new("."))?;
+            Err(ResolveError::Symlink(name)) => Err(symlink_error(&name)),
+            Err(error) => Err(error.into()),
         }
-        Ok(directory)
     }
 
     fn open_parent<'a>(&self, path: &'a str, create: bool) -> io::Result<(File, &'a str)> {
@@ -60,7 +66,7 @@ impl DirectoryStore {
     fn with_temporary_file<T>(&self, operation: impl FnOnce(NamedTempFile) -> io::Result<T>) -> Result<T> {
         let run = || {
             let directory = self.open_directory(TEMPORARY_DIRECTORY, true)?;
-            operation(tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(proc_path(&directory))?)
+            operation(tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(descriptor_path(&directory))?)
         };
         run().context("write to the backup repository", &self.root)
     }
@@ -70,7 +76,7 @@ impl DirectoryStore {
         let list = || {
             let mut entries = Vec::new();
             let Some(directory) = if_found(self.open_directory(path, false))? else { return Ok(entries) };
-            for entry in fs::read_dir(proc_path(&directory))? {
+            for entry in fs::read_dir(descriptor_path(&directory))? {
                 let entry = entry?;
                 let name = entry.file_name().to_str().map(|name| format!("{path}/{name}"));
                 entries.extend(name.zip(if_found(entry.metadata())?));
@@ -127,7 +133,7 @@ impl Store for DirectoryStore {
             let (directory, file_name) = self.open_parent(name, true)?;
             file.as_file().write_all(data)?;
             file.as_file().sync_all()?;
-            let path = Path::new(&proc_path(&directory)).join(file_name);
+            let path = Path::new(&descriptor_path(&directory)).join(file_name);
             match if name == CONFIG { file.persist_noclobber(path) } else { file.persist(path) } {
                 Err(failure) if failure.error.kind() != io::ErrorKind::AlreadyExists => Err(failure.error),
                 _ => sync_directory(&directory),
@@ -165,12 +171,13 @@ fn open_entry(directory: &File, name: &str) -> io::Result<Inode> {
 }
 
 fn refuse_link(name: &str, status: &Metadata) -> io::Result<()> {
-    if status.is_symlink() {
-        return Err(invalid_data(format!(
-            "{name:?} is a symbolic link, and skep follows none inside a backup repository; move or bind-mount its target there"
-        )));
-    }
-    Ok(())
+    if status.is_symlink() { Err(symlink_error(name)) } else { Ok(()) }
+}
+
+fn symlink_error(name: &str) -> io::Error {
+    invalid_data(format!(
+        "{name:?} is a symbolic link, and skep follows none inside a backup repository; move or bind-mount its target there"
+    ))
 }
 
 fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {

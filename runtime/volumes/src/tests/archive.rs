@@ -94,7 +94,7 @@ fn names() -> impl Strategy<Value = &'static str> {
 
 proptest! {
     #[test]
-    fn import_stays_within_the_target(members in prop::collection::vec((prop::sample::select(&b"012256xLS"[..]), names(), names()), 1..6)) {
+    fn hostile_import_stays_within_the_target(members in prop::collection::vec((prop::sample::select(&b"012256xLS"[..]), names(), names()), 1..6)) {
         let (fixture, mut archive) = (Fixture::new_in("/dev/shm"), Vec::new());
         fixture.write("secret", 0, b"secret");
         for (kind, name, link) in members {

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use rustix::fs::{self, AtFlags, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::fs;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use skep_common::attributes::{Changes, Step, Target};
+use skep_common::confined::descriptor_path;
 
-use super::inode::{Inode, proc_path};
+use super::inode::Inode;
 use crate::error::invalid_data;
 
 /// The label depends on the host's policy, so it is neither copied nor removed.
@@ -43,7 +46,7 @@ impl Attributes {
             gid: status.gid(),
             mode: status.mode() & 0o7777,
             mtime: nanoseconds(status.mtime(), status.mtime_nsec()),
-            xattrs: read_xattrs(&proc_path(handle))?,
+            xattrs: read_xattrs(&descriptor_path(handle))?,
         })
     }
 
@@ -52,38 +55,30 @@ impl Attributes {
         if self.uid == u32::MAX || self.gid == u32::MAX {
             return Err(invalid_data("4294967295 is not a valid user or group ID"));
         }
-        let (path, status) = (proc_path(handle), handle.metadata()?);
-        // The owner comes first: chown clears capabilities and the setuid bit.
+        let (status, present) = (handle.metadata()?, read_xattrs(&descriptor_path(handle))?);
         let changes_owner = (status.uid(), status.gid()) != (self.uid, self.gid);
-        if changes_owner {
-            fs::chownat(handle, "", Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)), AtFlags::EMPTY_PATH)
-                .map_err(|error| explain(error, &format!("owner {}:{}", self.uid, self.gid)))?;
-        }
-        let present = read_xattrs(&path)?;
-        for name in present.keys().filter(|name| !self.xattrs.contains_key(*name)) {
-            match fs::removexattr(&path, name.as_slice()) {
-                Ok(()) | Err(Errno::NODATA) => {}
-                Err(error) => return Err(explain_xattr(error, name)),
-            }
-        }
+        let mut changes = Changes { owner: changes_owner.then_some((self.uid, self.gid)), ..Changes::default() };
+        let obsolete = present.keys().filter(|name| !self.xattrs.contains_key(*name));
+        changes.xattrs.extend(obsolete.map(|name| (name.as_slice(), None)));
         for (name, value) in &self.xattrs {
-            if is_copied(name) && present.get(name) != Some(value) {
-                fs::setxattr(&path, name.as_slice(), value, XattrFlags::empty())
-                    .map_err(|error| explain_xattr(error, name))?;
+            // chown clears capabilities, so they must be set again even if they match now.
+            let is_cleared = changes_owner && name.as_slice() == b"security.capability";
+            if is_copied(name) && (is_cleared || present.get(name) != Some(value)) {
+                changes.xattrs.push((name.as_slice(), Some(value.as_slice())));
             }
         }
         if !status.is_symlink() && (changes_owner || present != self.xattrs || status.mode() & 0o7777 != self.mode) {
-            fs::chmod(&path, Mode::from_raw_mode(self.mode & 0o7777))?;
+            changes.mode = Some(self.mode);
         }
         if nanoseconds(status.mtime(), status.mtime_nsec()) != self.mtime {
-            let last_modification = Timespec {
-                tv_sec: self.mtime.div_euclid(NANOSECONDS_PER_SECOND).try_into().map_err(|_| Errno::OVERFLOW)?,
-                tv_nsec: self.mtime.rem_euclid(NANOSECONDS_PER_SECOND) as i64,
-            };
-            let last_access = Timespec { tv_sec: 0, tv_nsec: fs::UTIME_OMIT };
-            fs::utimensat(fs::CWD, &path, &Timestamps { last_access, last_modification }, AtFlags::empty())?;
+            let seconds = self.mtime.div_euclid(NANOSECONDS_PER_SECOND).try_into().map_err(|_| Errno::OVERFLOW)?;
+            changes.mtime = Some((seconds, self.mtime.rem_euclid(NANOSECONDS_PER_SECOND) as u32));
         }
-        Ok(())
+        changes.apply(Target::Handle(handle.as_fd())).map_err(|error| match &error.step {
+            Step::Owner => explain(error.errno, &format!("owner {}:{}", self.uid, self.gid)),
+            Step::Xattr(name) => explain_xattr(error.errno, name),
+            Step::Mode | Step::Times => error.errno.into(),
+        })
     }
 }
 
@@ -122,5 +117,22 @@ fn read_sized(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8
     match attempt(&mut [0; 512]) {
         Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_BYTES_MAX]),
         result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capabilities_and_setuid_survive_a_change_of_owner() {
+        let file = tempfile::tempfile().unwrap();
+        let capability = ByteBuf::from(*b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
+        for uid in [1, 2] {
+            let xattrs = [(ByteBuf::from("security.capability"), capability.clone())].into();
+            let attributes = Attributes { uid, gid: 0, mode: 0o4755, mtime: 0, xattrs };
+            attributes.apply(&file).unwrap();
+            assert_eq!(Attributes::read(&Inode::new(file.try_clone().unwrap()).unwrap()).unwrap(), attributes);
+        }
     }
 }

@@ -2,22 +2,20 @@
 
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
-use rustix::fs::{self, Mode};
+use skep_common::confined::{self, Links};
 
-use super::inode::{Inode, open_directory};
-use super::path::TreePath;
+use super::inode::Inode;
+use super::path::{DEPTH_MAX, TreePath};
 
 /// A tree's root, and the directory that was used last.
-pub(crate) struct Cursor {
-    root: File,
-    last: Option<(PathBuf, File)>,
-}
+pub(crate) struct Cursor(confined::Cursor);
 
 impl Cursor {
     pub(crate) fn new(root: File) -> Self {
-        Self { root, last: None }
+        Self(confined::Cursor::new(root, Links::Refuse, DEPTH_MAX))
     }
 
     pub(crate) fn open(&mut self, path: &TreePath) -> io::Result<Inode> {
@@ -36,23 +34,6 @@ impl Cursor {
 
     fn resolve_parent(&mut self, path: &TreePath, create: bool) -> io::Result<&File> {
         let parent = path.parent().unwrap_or(Path::new(""));
-        let below_last =
-            self.last.take().and_then(|(last, directory)| Some((parent.strip_prefix(last).ok()?, directory)));
-        let (rest, mut directory) = match below_last {
-            Some(start) => start,
-            None => (parent, self.root.try_clone()?),
-        };
-        for name in rest {
-            directory = match open_directory(&directory, name) {
-                Err(error) if create && error.kind() == io::ErrorKind::NotFound => {
-                    fs::mkdirat(&directory, name, Mode::RWXU)?;
-                    let created = open_directory(&directory, name)?;
-                    fs::fchmod(&created, Mode::from_raw_mode(0o755))?;
-                    created
-                }
-                result => result?,
-            };
-        }
-        Ok(&self.last.insert((parent.to_owned(), directory)).1)
+        Ok(self.0.open_directory(parent.as_os_str().as_bytes(), create)?)
     }
 }

@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,6 +11,7 @@ use rustix::fs::{self, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use skep_common::confined::descriptor_path;
 
 use crate::error::{Context, Error, Result, invalid_data};
 
@@ -57,7 +57,7 @@ impl Inode {
         if !self.status.is_file() {
             return Err(invalid_data("it is not a regular file"));
         }
-        Ok(fs::open(proc_path(&self.handle), flags | OFlags::CLOEXEC, Mode::empty())?.into())
+        Ok(fs::open(descriptor_path(&self.handle), flags | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 
     /// `None` for a regular file or a directory.
@@ -83,11 +83,6 @@ impl Inode {
         let now = self.handle.metadata().context("read", path)?;
         if version(&now) == version(&self.status) { Ok(()) } else { Err(Error::changed(path)) }
     }
-}
-
-/// A path for system calls that refuse `O_PATH` descriptors. It resolves to the inode itself, even if that is a symbolic link.
-pub(crate) fn proc_path(handle: &File) -> String {
-    format!("/proc/self/fd/{}", handle.as_raw_fd())
 }
 
 fn open_at(directory: &File, name: &OsStr, flags: OFlags) -> io::Result<File> {

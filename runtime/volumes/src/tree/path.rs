@@ -12,7 +12,7 @@ use serde_bytes::ByteBuf;
 use crate::error::invalid_data;
 
 /// Each level costs a descriptor in the source and in the target, and the usual limit is 1024.
-const DEPTH_MAX: usize = 256;
+pub(super) const DEPTH_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 255;
 
 /// A relative path without `.` or `..`; empty for the root. Paths sort in the order of a walk.

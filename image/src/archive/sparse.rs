@@ -3,17 +3,14 @@
 //! They are interpreted as by Go's `archive/tar`, except that an unknown version, which Go treats as an ordinary file,
 //! is rejected.
 
-use super::archive::{malformed_archive_error, parse_ascii_number};
-use super::error::UnpackError;
-
-/// The maximum number of data runs in one file; they are held in memory while it is written.
-pub(super) const RUNS_MAX: usize = 1 << 16;
+use super::error::ArchiveError::{self, Malformed};
+use super::pax::parse_ascii_number;
 
 /// A sparse file's data runs, as offset and length.
 pub(super) type Runs = Vec<(u64, u64)>;
 
 /// Sparse file metadata from PAX records.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Sparse {
     version: [Option<u64>; 2],
     /// The name of the file; the entry may have another one.
@@ -27,10 +24,8 @@ pub(super) struct Sparse {
 
 impl Sparse {
     /// Applies one PAX record; `key` is the part after `GNU.sparse.`.
-    pub(super) fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), UnpackError> {
-        let number = |value: &[u8]| {
-            parse_ascii_number(value).ok_or_else(|| malformed_archive_error("a sparse file's map is not numeric"))
-        };
+    pub(super) fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Result<(), ArchiveError> {
+        let number = |value: &[u8]| parse_ascii_number(value).ok_or(Malformed("a sparse file's map is not numeric"));
         match key {
             b"major" => self.version[0] = Some(number(value)?),
             b"minor" => self.version[1] = Some(number(value)?),
@@ -38,7 +33,7 @@ impl Sparse {
             b"size" | b"realsize" => {
                 let size = number(value)?;
                 if self.size.replace(size).is_some_and(|before| before != size) {
-                    return Err(malformed_archive_error("a sparse file is given two sizes"));
+                    return Err(Malformed("a sparse file is given two sizes"));
                 }
             }
             b"numblocks" => self.parts = Some(number(value)?),
@@ -47,17 +42,17 @@ impl Sparse {
             }
             b"offset" if self.map.len().is_multiple_of(2) => self.map.push(number(value)?),
             b"numbytes" if !self.map.len().is_multiple_of(2) => self.map.push(number(value)?),
-            _ => return Err(malformed_archive_error("the records of a sparse file are out of order")),
+            _ => return Err(Malformed("the records of a sparse file are out of order")),
         }
         Ok(())
     }
 
     /// Whether the map is at the beginning of the data, and not among the records.
-    pub(super) fn has_map_in_data(&self) -> Result<bool, UnpackError> {
+    pub(super) fn has_map_in_data(&self) -> Result<bool, ArchiveError> {
         match self.version {
             [None, None] | [Some(0), Some(0 | 1)] => Ok(false),
             [Some(1), Some(0)] => Ok(true),
-            _ => Err(malformed_archive_error("the version of a sparse file is unknown")),
+            _ => Err(Malformed("the version of a sparse file is unknown")),
         }
     }
 
@@ -67,11 +62,11 @@ impl Sparse {
     }
 
     /// The sparse map stored in the PAX records.
-    pub(super) fn runs_from_pax_records(&self) -> Result<Runs, UnpackError> {
-        let runs = runs_from_numbers(&self.map)?;
+    pub(super) fn runs_from_pax_records(&self, runs_max: usize) -> Result<Runs, ArchiveError> {
+        let runs = runs_from_numbers(&self.map, runs_max)?;
         match self.parts {
             Some(parts) if parts != runs.len() as u64 => {
-                Err(malformed_archive_error("a sparse file's map does not have its declared length"))
+                Err(Malformed("a sparse file's map does not have its declared length"))
             }
             _ => Ok(runs),
         }
@@ -88,58 +83,53 @@ pub(super) struct MapReader {
 
 impl MapReader {
     /// Consumes one block. Returns the map once it is complete; the rest of its last block is padding.
-    pub(super) fn parse_map_block(&mut self, block: &[u8]) -> Result<Option<Runs>, UnpackError> {
+    pub(super) fn parse_map_block(&mut self, block: &[u8], runs_max: usize) -> Result<Option<Runs>, ArchiveError> {
         for byte in block {
             if *byte != b'\n' {
                 self.digits.push(*byte);
                 continue;
             }
             let number = parse_ascii_number(&std::mem::take(&mut self.digits));
-            self.numbers.push(number.ok_or_else(|| malformed_archive_error("a sparse file's map is not numeric"))?);
+            self.numbers.push(number.ok_or(Malformed("a sparse file's map is not numeric"))?);
             let parts = usize::try_from(self.numbers[0])
                 .ok()
-                .filter(|parts| *parts <= RUNS_MAX)
+                .filter(|parts| *parts <= runs_max)
                 .ok_or_else(too_many_runs_error)?;
             if self.numbers.len() == 1 + 2 * parts {
-                return runs_from_numbers(&self.numbers[1..]).map(Some);
+                return runs_from_numbers(&self.numbers[1..], runs_max).map(Some);
             }
         }
         // No number is as long as a block.
         match self.digits.len() < block.len() {
             true => Ok(None),
-            false => Err(malformed_archive_error("a sparse file's map is not numeric")),
+            false => Err(Malformed("a sparse file's map is not numeric")),
         }
     }
 }
 
-pub(super) fn too_many_runs_error() -> UnpackError {
-    UnpackError::Limit { reason: "a sparse file has too many parts".into() }
+pub(super) fn too_many_runs_error() -> ArchiveError {
+    ArchiveError::Limit("a sparse file has too many parts".into())
 }
 
-fn runs_from_numbers(numbers: &[u64]) -> Result<Runs, UnpackError> {
+fn runs_from_numbers(numbers: &[u64], runs_max: usize) -> Result<Runs, ArchiveError> {
     let (pairs, rest) = numbers.as_chunks::<2>();
     if !rest.is_empty() {
-        return Err(malformed_archive_error("the records of a sparse file are out of order"));
+        return Err(Malformed("the records of a sparse file are out of order"));
     }
-    if pairs.len() > RUNS_MAX {
+    if pairs.len() > runs_max {
         return Err(too_many_runs_error());
     }
     Ok(pairs.iter().map(|[offset, length]| (*offset, *length)).collect())
 }
 
 /// Rejects runs that overlap, extend past the file's end, or do not add up to `stored`.
-pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), UnpackError> {
+pub(super) fn validate_runs(runs: &Runs, size: u64, stored: u64) -> Result<(), ArchiveError> {
     let mut end = 0_u64;
     let mut total = 0_u64;
     for (offset, length) in runs {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
-        end =
-            next.ok_or_else(|| malformed_archive_error("a sparse file's extents are out of order or out of range"))?;
+        end = next.ok_or(Malformed("a sparse file's extents are out of order or out of range"))?;
         total += length;
     }
-    if total == stored {
-        Ok(())
-    } else {
-        Err(malformed_archive_error("a sparse file's extents do not add up to its stored size"))
-    }
+    if total == stored { Ok(()) } else { Err(Malformed("a sparse file's extents do not add up to its stored size")) }
 }

@@ -1,0 +1,79 @@
+//! The reader for all untrusted tar archives: V7, ustar, GNU and PAX, with GNU tar's four sparse formats.
+//!
+//! The `tar` crate supplies only the header layout. Its reader keeps extension headers of any size in memory, splits PAX records
+//! at newlines, which attribute values may contain, and lacks PAX sparse files. Where readers are known to disagree about an
+//! archive (CVE-2025-62518, RUSTSEC-2026-0068), this one follows Go's `archive/tar` or rejects the archive.
+//!
+//! Names are returned as stored. A caller that writes files must resolve them with [`skep_common::confined`].
+
+mod entry;
+mod error;
+mod pax;
+mod reader;
+mod sparse;
+
+pub use entry::{Entry, Kind};
+pub use error::ArchiveError;
+pub use reader::Archive;
+
+pub(crate) use error::display_name;
+
+/// The rules and limits that depend on what an archive is used for.
+#[derive(Debug, Clone, Copy)]
+pub struct Options {
+    dialect: Dialect,
+    end_marker: EndMarker,
+    /// The limit for one long name or PAX header.
+    extension_bytes_max: u64,
+    /// The limit for a file's size, including holes.
+    file_bytes_max: u64,
+    /// The limit for the data runs of one sparse file, which are held in memory.
+    pub sparse_runs_max: usize,
+}
+
+impl Options {
+    /// For layers and `load`. Extension headers have Go's limit, and files that of ext4.
+    pub const IMAGE: Self = Self {
+        dialect: Dialect::Go,
+        end_marker: EndMarker::Optional,
+        extension_bytes_max: 1 << 20,
+        file_bytes_max: 1 << 44,
+        sparse_runs_max: 1 << 16,
+    };
+
+    /// For `volume import`, where a skipped global header or a missing end marker would lose data silently.
+    pub const VOLUME: Self = Self {
+        dialect: Dialect::GnuTar,
+        end_marker: EndMarker::Required,
+        extension_bytes_max: reader::ENTRY_EXTENSIONS_BYTES_MAX,
+        file_bytes_max: u64::MAX / 2,
+        sparse_runs_max: 1 << 22,
+    };
+
+    /// For `cp`, build contexts and release tarballs.
+    pub const FILES: Self = Self { dialect: Dialect::Go, end_marker: EndMarker::FirstZeroBlock, ..Self::VOLUME };
+}
+
+/// Which reader to follow where the two differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    /// Global PAX headers are skipped.
+    Go,
+    /// Global PAX headers apply, Solaris's type `X` is a PAX header, labels (`V`) are skipped, and both a directory listing (`D`)
+    /// and a regular file whose name ends in a slash are directories.
+    GnuTar,
+}
+
+/// How an archive may end. The marker is two blocks of zeros.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EndMarker {
+    /// The marker must be complete, and only zeros may follow it.
+    Required,
+    /// The input may end after any entry, but data after a single zero block is an error.
+    Optional,
+    /// The input may end after any entry, and the reader does not wait for the marker's second block.
+    FirstZeroBlock,
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,120 @@
+//! Parses the records of PAX extended headers.
+
+use super::error::ArchiveError::{self, Malformed};
+use super::sparse::Sparse;
+
+/// The records that override or extend an entry's header.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Pax {
+    pub(super) path: Option<Vec<u8>>,
+    pub(super) link: Option<Vec<u8>>,
+    pub(super) size: Option<u64>,
+    pub(super) uid: Option<u64>,
+    pub(super) gid: Option<u64>,
+    pub(super) mtime: Option<(i64, u32)>,
+    pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) access_acl: Option<Vec<u8>>,
+    pub(super) default_acl: Option<Vec<u8>>,
+    pub(super) sparse: Option<Sparse>,
+}
+
+/// Adds `LENGTH KEY=VALUE\n` records to `pax`, where LENGTH counts the whole record.
+pub(super) fn parse_pax(mut pax: Pax, mut bytes: &[u8]) -> Result<Pax, ArchiveError> {
+    while !bytes.is_empty() {
+        let bad = || Malformed("a PAX record is malformed");
+        let space = bytes.iter().position(|byte| *byte == b' ').filter(|space| *space > 0 && *space < 10);
+        let space = space.ok_or_else(bad)?;
+        let length: usize = parse_ascii_number(&bytes[..space]).and_then(|n| n.try_into().ok()).ok_or_else(bad)?;
+        let record = bytes.get(space + 1..length).ok_or_else(bad)?;
+        let record = record.strip_suffix(b"\n").ok_or_else(bad)?;
+        let equals = record.iter().position(|byte| *byte == b'=').filter(|equals| *equals > 0).ok_or_else(bad)?;
+        apply_pax_record(&mut pax, &record[..equals], &record[equals + 1..])?;
+        bytes = &bytes[length..];
+    }
+    Ok(pax)
+}
+
+fn apply_pax_record(pax: &mut Pax, key: &[u8], value: &[u8]) -> Result<(), ArchiveError> {
+    if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
+        pax.xattrs.push((name.to_vec(), value.to_vec()));
+        return Ok(());
+    }
+    // An empty value unsets the key, which a global header may have set.
+    let value = (!value.is_empty()).then_some(value);
+    if let (Some(key), Some(value)) = (key.strip_prefix(b"GNU.sparse."), value) {
+        return pax.sparse.get_or_insert_default().apply_record(key, value);
+    }
+    let number = |text| parse_ascii_number(text).ok_or(Malformed("a PAX number is malformed"));
+    let time = |text| parse_pax_time(text).ok_or(Malformed("a PAX time is malformed"));
+    match key {
+        b"path" => pax.path = value.map(Vec::from),
+        b"linkpath" => pax.link = value.map(Vec::from),
+        b"size" => pax.size = value.map(number).transpose()?,
+        b"uid" => pax.uid = value.map(number).transpose()?,
+        b"gid" => pax.gid = value.map(number).transpose()?,
+        b"mtime" => pax.mtime = value.map(time).transpose()?,
+        b"SCHILY.acl.access" => pax.access_acl = value.map(Vec::from),
+        b"SCHILY.acl.default" => pax.default_acl = value.map(Vec::from),
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(super) fn parse_ascii_number(digits: &[u8]) -> Option<u64> {
+    let plain = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
+    plain.then(|| std::str::from_utf8(digits).ok()?.parse().ok()).flatten()
+}
+
+/// Parses `[-]SECONDS[.FRACTION]`, rounding towards the past.
+fn parse_pax_time(text: &[u8]) -> Option<(i64, u32)> {
+    let text = std::str::from_utf8(text).ok()?;
+    let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let seconds = i128::from(parse_ascii_number(seconds.as_bytes())?);
+    let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
+    let nanoseconds: u32 = digits.parse().ok()?;
+    let (seconds, nanoseconds) = match (negative, nanoseconds) {
+        (false, _) => (seconds, nanoseconds),
+        (true, 0) => (-seconds, 0),
+        (true, _) => (-seconds - 1, 1_000_000_000 - nanoseconds),
+    };
+    Some((seconds.try_into().ok()?, nanoseconds))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_read_with_their_fractions() {
+        assert_eq!(parse_pax_time(b"12.5"), Some((12, 500_000_000)));
+        assert_eq!(parse_pax_time(b"12"), Some((12, 0)));
+        assert_eq!(parse_pax_time(b"-1.25"), Some((-2, 750_000_000)));
+        assert_eq!(parse_pax_time(b"1.1234567899"), Some((1, 123_456_789)));
+        assert_eq!(parse_pax_time(b"99999999999999999"), Some((99_999_999_999_999_999, 0)));
+        for text in ["", "x", "1.x", "--1", "1.2.3", "\u{e9}"] {
+            assert_eq!(parse_pax_time(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn pax_records_are_split_by_their_lengths() {
+        let pax = parse_pax(Pax::default(), b"12 path=a\nb\n9 uid=12\n").unwrap();
+        assert_eq!(pax.path.unwrap(), b"a\nb");
+        assert_eq!(pax.uid, Some(12));
+        for bytes in [&b"x"[..], b"99 a=b\n", b"0 a=b\n", b"6 a=bc", b"6 =abc\n", b"-6 a=b\n"] {
+            assert!(parse_pax(Pax::default(), bytes).is_err(), "{bytes:?}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn hostile_records_do_not_panic(text in "[0-9 =a\n.-]{0,30}") {
+            let _ = (parse_pax(Pax::default(), text.as_bytes()), parse_pax_time(text.as_bytes()));
+        }
+    }
+}
