@@ -229,7 +229,9 @@ impl FileNames {
                 (position, Value::List(items.into_iter().map(|item| self.unpack(item)).collect::<Result<_>>()?))
             }
             PackedNode::Map(position, entries) => {
-                let unpack = |(at, key, value)| Ok(Entry { key, place: self.place(at)?, value: self.unpack(value)? });
+                let unpack = |(at, key, value)| {
+                    Ok(Entry { key, place: self.place(at)?, value: self.unpack(value)?, mapping_id: 0 })
+                };
                 (position, Value::Map(Map(entries.into_iter().map(unpack).collect::<Result<_>>()?)))
             }
         };

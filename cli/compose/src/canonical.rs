@@ -59,11 +59,12 @@ const BUILD_NORMALIZERS: &[(&str, Normalizer)] = &[
 const RESOURCE_NORMALIZERS: &[(&str, Normalizer)] =
     &[("labels", to_string_map), (extensions::KEY, normalize_volume_extensions)];
 
-/// Expands all short syntax in a document.
+/// Expands all short syntax in a document, and gives each key of `x-skep` one spelling.
 ///
 /// # Errors
-/// Short syntax is invalid.
+/// Short syntax is invalid, or a key is there in two spellings.
 pub(crate) fn normalize_document(document: &mut Node) -> Result<()> {
+    extensions::spelling::normalize_keys(document)?;
     let Some(top) = document.as_map_mut() else { return Err(document.type_error("a mapping")) };
     for entry in &mut top.0 {
         let change: Normalizer = match entry.key.as_str() {

@@ -86,6 +86,8 @@ pub(crate) struct Entry {
     pub(crate) key: String,
     pub(crate) place: Place,
     pub(crate) value: Node,
+    /// Identifies the mapping of its file in which the key is written, even after `<<` has copied it. 0 if it was not parsed from YAML.
+    pub(crate) mapping_id: usize,
 }
 
 /// Equality ignores the source position.
@@ -130,7 +132,7 @@ impl Map {
     pub(crate) fn set(&mut self, key: &str, value: Node) {
         match self.get_mut(key) {
             Some(present) => *present = value,
-            None => self.0.push(Entry { key: key.to_owned(), place: value.place.clone(), value }),
+            None => self.0.push(Entry { key: key.to_owned(), place: value.place.clone(), value, mapping_id: 0 }),
         }
     }
 }
@@ -151,6 +153,7 @@ impl Node {
             key: key.to_owned(),
             place: place.clone(),
             value: Self::text(place, text),
+            mapping_id: 0,
         };
         Self::new(place, Value::Map(Map(given.map(entry).collect())))
     }

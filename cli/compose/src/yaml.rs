@@ -201,6 +201,7 @@ impl<'a> YamlReader<'a> {
 
     fn read_map(&mut self, depth: usize) -> Result<Map> {
         let (mut map, mut inherited, mut lines) = (Map::default(), Vec::new(), BTreeMap::new());
+        let mapping_id = self.size.values;
         loop {
             let (key, place) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
@@ -220,7 +221,7 @@ impl<'a> YamlReader<'a> {
                 let words = format!("mapping key {key:?} already defined at line {line}");
                 return Err(Error::at(&place, words));
             }
-            map.0.push(Entry { key, place, value });
+            map.0.push(Entry { key, place, value, mapping_id });
         }
         inherited.into_iter().try_for_each(|value| apply_merge_key(&mut map, value))?;
         Ok(map)

@@ -4,6 +4,7 @@
 //! A test compares this model with docs/reference/x-skep.schema.json.
 
 pub(crate) mod route;
+pub(crate) mod spelling;
 pub(crate) mod validate;
 
 use serde::{Deserialize, Serialize};

@@ -15,7 +15,12 @@ fn errors_have_a_line_and_a_suggestion() {
         ("x-skep:\n  volume_on_drain: mvoe", "did you mean 'move'?"),
         ("x-skep:\n  stop_drain: -1s", "must not be negative"),
         ("x-skep:\n  cron: {overlap: forbid}", "missing field `schedule`"),
-        ("x-skep:\n  routes: [{host: a, basic_auth: s}]", "did you mean 'basic-auth'?"),
+        ("x-skep:\n  routes: [{host: a, basic_aut: s}]", "'basic_aut' not allowed: did you mean 'basic-auth'?"),
+        ("x-skep:\n  stop-drian: 1s", "unknown key 'stop-drian'"),
+        ("x-skep:\n  stop-drain: -1s", "must not be negative"),
+        ("x-skep: {stop_drain: 1s,\n  stop-drain: 1s}", "'stop-drain' is the same key as 'stop_drain' at line 4"),
+        ("x-skep:\n  routes: [{basic-auth: a, basic_auth: b}]", "is the same key"),
+        ("x-skep:\n  <<: {stop_drain: 1s, stop-drain: 2s}", "is the same key"),
         ("x-skep:\n  routes: [{host: a, basic-auth: $UNSET}]", "must not be empty"),
         ("x-skep:\n  routes: [{host: a, basic-auth: null}]", "must not be empty"),
         ("x-skep:\n  routes: [{host: a, allow: []}]", "must not be empty"),
@@ -47,6 +52,43 @@ services:
     let db = &project.services["db"].extensions;
     assert_eq!(db.keys(), ["affinity", "rebalance", "update_canary"]);
     assert_eq!((db.update_canary, db.affinity.len(), db.affinity[0].weight), (Some(1), 1, Some(2)));
+}
+
+#[test]
+fn either_spelling_of_a_key_overrides_the_other() {
+    for (old, new) in [("update_canary", "update-canary"), ("update-canary", "update_canary")] {
+        let base = web(&format!("x-skep: {{{old}: 1}}"));
+        let update = format!("x-skep: {{{new}: 2}}");
+        let with_base =
+            |main: &str| loaded(&[("/p/compose.yaml", main), ("/p/base.yaml", &base)], |_| {}).unwrap().project;
+        let canary = |project: crate::Project| project.services["web"].extensions.update_canary;
+        assert_eq!(canary(merged(&base, &web(&update))), Some(2));
+        assert_eq!(canary(merged(&base, &web(&format!("x-skep: {{{new}: !reset null}}")))), None);
+        for main in [
+            web(&update) + "include: [base.yaml]",
+            web(&format!("extends: {{file: base.yaml, service: web}}\n{update}")),
+            web(&format!("x-skep: {{<<: {{{old}: 1}}, {new}: 2}}")),
+            web(&format!("x-skep: {{<<: [{{{new}: 2}}, {{{old}: 1}}]}}")),
+        ] {
+            assert_eq!(canary(with_base(&main)), Some(2), "{main}");
+        }
+    }
+}
+
+#[test]
+fn user_defined_names_keep_their_hyphens_and_underscores() {
+    let text = "x-notes: {x-skep: {stop-drain: a}}
+services:
+  stop-drain: {image: a, labels: {stop-drain: a, stop_drain: b}}
+  x-skep:
+    image: a
+    environment: {stop-drain: a}
+    x-skep: {anti-affinity: stop-drain, routes: [{host: a, target: 80, request_header: 'max_body:stop-drain'}]}
+";
+    let printed = project(text).to_yaml().unwrap();
+    for name in ["stop-drain", "stop_drain", "max_body"] {
+        assert_eq!(printed.matches(name).count(), text.matches(name).count(), "{printed}");
+    }
 }
 
 #[test]
@@ -135,13 +177,27 @@ fn samples(root: &Value, schema: &Value) -> (Vec<Value>, Vec<Value>) {
             invalid.push(with("unknown", json!(1)));
             for (key, property) in schema["properties"].as_object().unwrap() {
                 let (accepted, rejected) = samples(root, property);
-                assert!(!accepted.is_empty(), "{key}");
+                assert!(!accepted.is_empty() && !key.contains('-'), "{key}");
+                if key.contains('_') {
+                    let alias = &schema["patternProperties"][format!("^{}$", key.replace('_', "[-_]"))]["$ref"];
+                    assert_eq!(alias.as_str().and_then(|path| root.pointer(&path[1..])), Some(property), "{key}");
+                }
                 valid.extend(accepted.into_iter().map(|value| with(key, value)));
                 invalid.extend(rejected.into_iter().map(|value| with(key, value)));
             }
             (valid, invalid)
         }
         _ => (valid, invalid),
+    }
+}
+
+fn with_hyphenated_keys(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            fields.iter().map(|(key, value)| (key.replace('_', "-"), with_hyphenated_keys(value))).collect()
+        }
+        Value::Array(items) => items.iter().map(with_hyphenated_keys).collect(),
+        _ => value.clone(),
     }
 }
 
@@ -168,10 +224,13 @@ fn the_schema_and_the_parser_agree() {
         assert!(!valid.is_empty() && !invalid.is_empty(), "{template}");
         for value in valid {
             let first = project(&template.replace("VALUE", &value.to_string()));
+            let hyphenated = project(&template.replace("VALUE", &with_hyphenated_keys(&value).to_string()));
+            assert_eq!((&first.services, &first.volumes), (&hyphenated.services, &hyphenated.volumes), "{value}");
             let printed = project(&first.to_yaml().unwrap());
             assert_eq!((first.services, first.volumes), (printed.services, printed.volumes), "{value}");
         }
         for value in invalid {
+            refused(&template.replace("VALUE", &with_hyphenated_keys(&value).to_string()));
             // The parser lists the keys or words that it knows, so the schema can lack none.
             let error = refused(&template.replace("VALUE", &value.to_string()));
             let known = error.split_once("use one of ").map(|(_, known)| known.to_owned());

@@ -1,0 +1,89 @@
+//! Accepts both hyphens and underscores in the keys of `x-skep`, by renaming them to the model's spelling before files are merged.
+
+use super::KEY;
+use crate::location::{Error, Result};
+use crate::node::{Entry, Map, Node, Value};
+
+/// The keys of several words, as the model spells them. `stack config` prints this spelling, which is the only one that 0.2.0 reads.
+/// Unknown keys are not renamed, so that their errors quote what the user wrote.
+const KEYS: &[&str] = &[
+    "anti_affinity",
+    "endpoint_balance",
+    "endpoint_idle_timeout",
+    "max_unavailable",
+    "on_change",
+    "post_hook",
+    "pre_hook",
+    "rebalance_parallelism",
+    "restart_max_delay",
+    "rollback_progress_deadline",
+    "stop_drain",
+    "time_zone",
+    "update_canary",
+    "update_progress_deadline",
+    "volume_affinity",
+    "volume_on_drain",
+    // Route options have the names of `--route`.
+    "basic-auth",
+    "error-page",
+    "error-status",
+    "forward-auth",
+    "forward-auth-header",
+    "https-redirect",
+    "idle-timeout",
+    "max-body",
+    "rate-burst",
+    "rate-limit",
+    "request-header",
+    "strip-prefix",
+    "target-ca",
+    "target-name",
+    "target-verify",
+];
+
+/// The mappings whose keys are skep's own. `*` is any key, and lists are entered.
+const MAPPINGS: &[&[&str]] = &[
+    &["services", "*", KEY],
+    &["services", "*", KEY, "cron"],
+    &["services", "*", KEY, "routes"],
+    &["services", "*", "configs", KEY],
+    &["services", "*", "secrets", KEY],
+    &["volumes", "*", KEY, "backup"],
+];
+
+/// Renames the keys of every `x-skep` in a document.
+///
+/// # Errors
+/// A mapping has two spellings of one key.
+pub(crate) fn normalize_keys(document: &mut Node) -> Result<()> {
+    MAPPINGS.iter().try_for_each(|path| normalize_at_path(document, path))
+}
+
+fn normalize_at_path(node: &mut Node, path: &[&str]) -> Result<()> {
+    match (&mut node.value, path) {
+        (Value::List(items), _) => items.iter_mut().try_for_each(|item| normalize_at_path(item, path)),
+        (Value::Map(map), []) => KEYS.iter().try_for_each(|key| normalize_key(map, key)),
+        (Value::Map(map), [key, rest @ ..]) => {
+            map.0.iter_mut().filter(|entry| *key == "*" || *key == entry.key).try_for_each(|entry| {
+                normalize_at_path(&mut entry.value, rest).map_err(|error| error.prepend_path_key(&entry.key))
+            })
+        }
+        (Value::Text(_) | Value::Null, _) => Ok(()),
+    }
+}
+
+fn normalize_key(map: &mut Map, key: &str) -> Result<()> {
+    let is_spelling = |entry: &Entry| entry.key.split(['-', '_']).eq(key.split(['-', '_']));
+    let mut spellings = map.0.iter().filter(|entry| is_spelling(entry));
+    let Some(first) = spellings.next() else { return Ok(()) };
+    if let Some(second) = spellings.find(|entry| entry.mapping_id == first.mapping_id) {
+        let message =
+            format!("'{}' is the same key as '{}' at line {}: remove one", second.key, first.key, first.place.line);
+        return Err(Error::at(&second.place, message));
+    }
+    // Any other spelling was inherited through `<<`, which appends entries in the order of their precedence.
+    let winner = first.key.clone();
+    map.0.retain(|entry| entry.key == winner || !is_spelling(entry));
+    map.0.iter_mut().filter(|entry| entry.key == winner).for_each(|entry| key.clone_into(&mut entry.key));
+    Ok(())
+}
