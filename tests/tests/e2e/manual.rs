@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_tests::{Lab, manual, program, skep};
 
-fn repository() -> PathBuf {
+pub(crate) fn repository() -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).canonicalize().unwrap()
 }
 
@@ -116,4 +116,28 @@ fn every_link_has_a_target_and_every_page_a_link() {
     }
     let orphans: Vec<PathBuf> = pages().into_iter().filter(|page| !linked.contains(page)).collect();
     assert_eq!(orphans, [] as [PathBuf; 0], "no page links to these");
+}
+
+mod extended {
+    use skep_tests::{swarm, wait_until};
+
+    use super::*;
+
+    #[test]
+    fn the_services_guide_works_as_written() {
+        let lab = Lab::new(2).unwrap();
+        swarm::form(&lab, 1);
+        run_commands(&lab, &read_page(&lab, "docs/services.md"));
+
+        // The page leaves `api` with two idle tasks.
+        for node in &lab.nodes {
+            for container in node.skep(&["ps", "-q", "--filter", "name=api[.]"]).ok().lines() {
+                node.skep(&["exec", "-d", container, "sh", "-c", "while :; do :; done"]).ok();
+            }
+        }
+        wait_until(Duration::from_secs(180), "the autoscaler to add a task", || {
+            let tasks = swarm::running(lab.node(1), "api");
+            if tasks.len() > 2 { Ok(()) } else { Err(format!("{tasks:?}")) }
+        });
+    }
 }
