@@ -38,6 +38,7 @@ E2E := .ci/require-tests $(RUN_TESTS) --test e2e -- --skip ::in_vm::
 VM := $(LINTED) "$(QUICK)/skep-vm"
 PARTS := host clients macos upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
 SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,notices,package,release-notes,repository,sbom,sign} \
+	cli/dashboard/vendor/update \
 	cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/*.sh tests/server/server tests/vagrant/{host,make-box}
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
@@ -189,6 +190,7 @@ check: ## format, lints of Rust, shell, Python and JavaScript, the dashboard's t
 	$(TOOLS) pyflakes3 tests/clients
 	NODE_PATH="$(NODE_LINTERS)" $(TOOLS) "$(NODE_LINTERS)/.bin/eslint" --max-warnings 0 -c tests/lint/eslint.config.js cli/dashboard tests
 	$(TOOLS) "$(NODE_LINTERS)/.bin/tsc" -p cli/dashboard
+	cd cli/dashboard/vendor && sha256sum --check --quiet SHA256SUMS
 	clippy-driver --version
 	@$(MAKE) --no-print-directory compiled
 	@{ $(COMPILE) -q --message-format json $(EVERYTHING); $(COMPILE) -q --message-format json --test e2e --test missing_modules; } \

@@ -20,7 +20,7 @@ use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanExporter, SpanLinks, SpanProcessor};
 use reqwest::blocking::Client;
 use skep_engine::TRACED;
-use skep_image::Resolver;
+use skep_http::Resolver;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Metadata, Subscriber};
@@ -80,7 +80,7 @@ fn build_http_client() -> Result<Client> {
     let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
     let builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver::default()));
     builder().build().or_else(|_| {
-        let tls = skep_image::tls_client(&[], None, true).map_err(Error::msg)?;
+        let tls = skep_http::tls_client(&[], None, true).map_err(Error::msg)?;
         Ok(builder().tls_backend_preconfigured(tls).build()?)
     })
 }

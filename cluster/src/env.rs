@@ -17,6 +17,9 @@ use tokio::sync::oneshot;
 use crate::liveness::{self, Liveness};
 use crate::metrics::AgentMetrics;
 
+#[allow(deprecated)]
+pub use crate::compat::Surroundings;
+
 /// The maximum delay before [`Clock::sleep_until`] notices a wall clock change or a resume from suspend.
 const WALL_CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -113,10 +116,6 @@ pub struct AgentEnv {
     /// Latency metrics.
     pub measures: AgentMetrics,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `AgentEnv`")]
-pub type Surroundings = AgentEnv;
 
 impl AgentEnv {
     /// The real system environment.

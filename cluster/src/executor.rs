@@ -1,7 +1,7 @@
 //! The executor interface between the swarm and one host's containers and networks. The agent calls these traits, never
 //! the kernel.
 //!
-//! Implemented in `skep-engine` over the `runtime`, `net` and `image` crates, and by `sim::Machine` under test.
+//! Implemented in `skep-worker` over the `runtime`, `net` and `image` crates, and by `sim::Machine` under test.
 
 mod acme;
 mod dns;
@@ -31,6 +31,9 @@ use crate::model::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, NetworkId, NetworkKey, NetworkReport, NetworkTables,
     NodeDescription, NodeId, PortConfig, Task, TaskCause, TaskId, TunnelEnd,
 };
+
+#[allow(deprecated)]
+pub use crate::compat::{CannotOpen, Configured, Observed, Opened};
 
 /// Why an executor could not do what a task asked.
 #[derive(Debug, thiserror::Error)]
@@ -80,10 +83,6 @@ pub struct NetworkConfigResult {
     pub changes: usize,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `NetworkConfigResult`")]
-pub type Configured = NetworkConfigResult;
-
 /// The observed state of a task's container.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ContainerObservation {
@@ -110,10 +109,6 @@ pub struct ContainerObservation {
     /// Its `post_start` hooks have not run yet, or have failed.
     pub hooks_left: bool,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ContainerObservation`")]
-pub type Observed = ContainerObservation;
 
 /// The resource usage of a task's container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -178,10 +173,6 @@ pub struct OpenedTunnel {
     pub warnings: Vec<String>,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `OpenedTunnel`")]
-pub type Opened = OpenedTunnel;
-
 /// A process in a container with a client attached.
 #[async_trait]
 pub trait Attended: Send + Sync {
@@ -198,10 +189,6 @@ pub struct TunnelOpenError {
     /// Docker's exit code.
     pub exit_code: i32,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `TunnelOpenError`")]
-pub type CannotOpen = TunnelOpenError;
 
 /// The agent's interface to its host.
 #[async_trait]

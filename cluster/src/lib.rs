@@ -20,6 +20,7 @@ pub mod catalog;
 mod certificates;
 mod chunking;
 pub mod client;
+mod compat;
 mod control;
 pub mod data_guard;
 mod dispatcher;
@@ -60,23 +61,8 @@ mod volumes;
 
 pub use error::Error;
 
+#[allow(deprecated)]
+pub use compat::{measures, surroundings, wire};
+
 /// The port of a manager.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
-
-/// The earlier name of [`metrics`].
-#[deprecated(since = "0.2.0", note = "use `metrics`")]
-pub mod measures {
-    pub use crate::metrics::*;
-}
-
-/// The earlier name of [`env`](mod@env).
-#[deprecated(since = "0.2.0", note = "use `env`")]
-pub mod surroundings {
-    pub use crate::env::*;
-}
-
-/// The earlier name of [`transport`].
-#[deprecated(since = "0.2.0", note = "use `transport`")]
-pub mod wire {
-    pub use crate::transport::*;
-}

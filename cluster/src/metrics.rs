@@ -14,6 +14,9 @@ use prometheus_client::registry::Registry;
 
 use crate::executor::Usage;
 
+#[allow(deprecated)]
+pub use crate::compat::Measures;
+
 /// A label with its value.
 type Label = [(&'static str, String); 1];
 type IntGauge = Gauge<u64, AtomicU64>;
@@ -44,10 +47,6 @@ pub struct AgentMetrics {
     pub(crate) liveness: crate::liveness::Liveness,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `AgentMetrics`")]
-pub type Measures = AgentMetrics;
-
 impl Default for AgentMetrics {
     fn default() -> Self {
         Self {
@@ -70,12 +69,6 @@ impl AgentMetrics {
     /// Metrics for an agent that is scraped: container usage is collected too.
     pub fn with_container_metrics() -> Self {
         Self { containers: Some(Arc::default()), ..Self::default() }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `with_container_metrics`")]
-    pub fn scraped() -> Self {
-        Self::with_container_metrics()
     }
 
     /// Records how long a reconciler took to decide.

@@ -89,12 +89,6 @@ impl Tunnel {
         relay_bytes(io, self.parts, self.sender, |_| ready(()), &Notify::new(), pending()).await
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `relay_bytes`")]
-    pub async fn carry(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
-        self.relay_bytes(io).await
-    }
-
     /// As [`Tunnel::relay_bytes`], for an accepted connection. Once that stops reading, the tunnel is closed and the
     /// remaining data is not fetched.
     ///

@@ -235,12 +235,6 @@ impl ImageId {
         Digest::from_hex(text.strip_prefix("sha256:").unwrap_or(text)).map(ImageId)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `from_full_id`")]
-    pub fn whole(text: &str) -> Option<ImageId> {
-        Self::from_full_id(text)
-    }
-
     /// The first 12 hexadecimal digits, as `docker images` shows them.
     #[must_use]
     pub fn short(&self) -> String {

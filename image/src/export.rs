@@ -44,12 +44,6 @@ pub fn export_manifest_summary(store: &ImageStore, id: &ImageId) -> Result<Manif
     Ok(ManifestSummary { digest, media_type, size, content })
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `export_manifest_summary`")]
-pub fn manifest_of(store: &ImageStore, id: &ImageId) -> Result<ManifestSummary, StoreError> {
-    export_manifest_summary(store, id)
-}
-
 /// A manifest with its bytes, and what it lists.
 #[derive(Debug, Clone)]
 pub(crate) struct ExportManifest {

@@ -17,9 +17,10 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
+pub mod archive;
 mod auth;
-mod blocking;
 mod builder;
+mod compat;
 mod config;
 mod digest;
 mod download;
@@ -41,8 +42,6 @@ mod stage;
 mod store;
 mod unpack;
 
-#[allow(deprecated)]
-pub use auth::kept_login;
 pub use auth::{
     AuthError, CredentialFiles, LoginOptions, LoginOutcome, LogoutOutcome, check_login, login, logout, stored_login,
 };
@@ -51,19 +50,9 @@ pub use config::{HistoryEntry, ImageConfig};
 pub use digest::{Digest, ImageId};
 pub use download::download;
 pub use environment::Environment;
-#[allow(deprecated)]
-pub use export::manifest_of;
 pub use export::{ManifestSummary, export_manifest_summary};
 pub use load::{IncomingImage, LayoutDirectory, LoadError, Loaded, load};
 pub use manifest::{LAYERS_MAX, ManifestError};
-#[allow(deprecated)]
-pub use peer_source::made_for;
-#[allow(deprecated)]
-pub use peer_source::own_images;
-#[allow(deprecated)]
-pub use peer_source::pin;
-#[allow(deprecated)]
-pub use peer_source::shared_blob;
 pub use peer_source::{
     OwnImage, image_platforms, list_local_only_images, open_blob_for_peer, pin_image_to_digest, pin_tag_to_digest,
 };
@@ -76,19 +65,14 @@ pub use pull::{
 pub use push::{PushError, Pushed, push};
 pub use reference::{Reference, ReferenceError};
 pub use registries::{Registries, RegistriesError};
-#[allow(deprecated)]
-pub use registry::Found;
-#[allow(deprecated)]
-pub use registry::addresses_of;
-#[allow(deprecated)]
-pub use registry::addresses_of_now;
-pub use registry::{
-    Credentials, RegistryError, RegistrySettings, Resolver, SearchResult, Timeouts, http_client,
-    install_crypto_provider, resolve_blocking, resolve_host_name, tls_client,
-};
+pub use registry::{Credentials, RegistryError, RegistrySettings, SearchResult, Timeouts};
 pub use save::{SaveError, SavedImage, save, save_without_layers};
 pub use search::search;
-#[allow(deprecated)]
-pub use store::Edition;
 pub use store::{Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StoreError};
 pub use unpack::{UnpackError, decompress};
+
+#[allow(deprecated)]
+pub use compat::{
+    Edition, Found, Resolver, addresses_of, addresses_of_now, http_client, install_crypto_provider, kept_login,
+    made_for, manifest_of, own_images, pin, resolve_blocking, resolve_host_name, shared_blob, tls_client,
+};

@@ -22,12 +22,6 @@ pub fn open_blob_for_peer(store: &ImageStore, image: &Digest, blob: &Digest) -> 
     }
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `open_blob_for_peer`")]
-pub fn shared_blob(store: &ImageStore, image: &Digest, blob: &Digest) -> Result<Option<File>, StoreError> {
-    open_blob_for_peer(store, image, blob)
-}
-
 fn manifest_references_blob(
     store: &ImageStore,
     manifest: &Digest,
@@ -70,12 +64,6 @@ pub fn image_platforms(store: &ImageStore, image: &Image, digest: &Digest) -> Re
     Ok(vec![Platform { os: os.clone(), architecture: architecture.clone(), variant: variant.clone() }])
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `image_platforms`")]
-pub fn made_for(store: &ImageStore, image: &Image, digest: &Digest) -> Result<Vec<Platform>, StoreError> {
-    image_platforms(store, image, digest)
-}
-
 /// A tagged image that is not known to be in any registry, so peers can get it only from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnImage {
@@ -103,12 +91,6 @@ pub fn list_local_only_images(store: &ImageStore) -> Result<Vec<OwnImage>, Store
         Some(OwnImage { id: image.id, tag, digest, platforms })
     };
     Ok(store.local_only_tags()?.into_iter().filter_map(described).collect())
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `list_local_only_images`")]
-pub fn own_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
-    list_local_only_images(store)
 }
 
 /// The image's repo digest in the tag's repository.
@@ -153,10 +135,4 @@ pub fn pin_image_to_digest(store: &ImageStore, id: &ImageId, name: &Reference) -
     };
     store.commit_image(&id, record, &[pinned])?;
     Ok(tag.with_digest(portable.digest))
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `pin_tag_to_digest`")]
-pub fn pin(store: &ImageStore, name: &Reference) -> Result<Option<Reference>, StoreError> {
-    pin_tag_to_digest(store, name)
 }

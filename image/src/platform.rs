@@ -77,12 +77,6 @@ impl Platform {
         offered.architecture.is_empty() || self.compatibility_score(offered).is_some()
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `can_run_image_for`")]
-    pub fn runs(&self, offered: &Platform) -> bool {
-        self.can_run_image_for(offered)
-    }
-
     /// The index of the best offered platform; the first wins a tie.
     pub(crate) fn choose_best_match<'a>(&self, offered: impl Iterator<Item = Option<&'a Platform>>) -> Option<usize> {
         let mut best: Option<(usize, u32)> = None;

@@ -130,12 +130,6 @@ impl Reference {
         self.familiar_name() + &self.tag_and_digest_suffix()
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `familiar_reference`")]
-    pub fn familiar(&self) -> String {
-        self.familiar_reference()
-    }
-
     /// The whole reference: `docker.io/library/nginx:latest`.
     #[must_use]
     pub fn canonical(&self) -> String {
@@ -178,12 +172,6 @@ impl Reference {
     #[must_use]
     pub fn with_digest_only(&self, digest: Digest) -> Reference {
         Reference { tag: None, digest: Some(digest), ..self.clone() }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `with_digest_only`")]
-    pub fn only_digest(&self, digest: Digest) -> Reference {
-        self.with_digest_only(digest)
     }
 
     /// The same without its digest; a reference that had no tag gets `latest`.

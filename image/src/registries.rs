@@ -263,12 +263,6 @@ impl Registries {
         Ok(())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `add_entries_from_text`")]
-    pub fn add(&mut self, path: &Path, text: &str) -> Result<(), RegistriesError> {
-        self.add_entries_from_text(path, text)
-    }
-
     /// A registry's endpoints for login, without mirrors or rewriting, so that the password goes to the registry that
     /// the user named. It is insecure if any entry marks that location so.
     #[must_use]

@@ -72,21 +72,9 @@ impl NetPaths {
         self.root.join("networks")
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `networks_directory`")]
-    pub fn networks(&self) -> PathBuf {
-        self.networks_directory()
-    }
-
     /// The directory of namespace files.
     pub fn namespaces_directory(&self) -> PathBuf {
         self.run_root.join("netns")
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `namespaces_directory`")]
-    pub fn namespaces(&self) -> PathBuf {
-        self.namespaces_directory()
     }
 
     /// The file of the namespace called `name`.
@@ -99,12 +87,6 @@ impl NetPaths {
         self.namespace_file(crate::model::names::INGRESS_SANDBOX)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `namespace_file`")]
-    pub fn namespace(&self, name: &str) -> PathBuf {
-        self.namespace_file(name)
-    }
-
     /// The DNS record file of a network, see [`crate::dns::records`].
     pub fn dns_records(&self, network: &NetworkId) -> PathBuf {
         self.run_root.join("dns").join(format!("{network}.json"))
@@ -114,12 +96,6 @@ impl NetPaths {
     /// it, whether or not the managers know them yet.
     pub fn local_dns_records_file(&self, network: &NetworkId) -> PathBuf {
         self.run_root.join("dns").join(format!("{network}.here"))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `local_dns_records_file`")]
-    pub fn dns_records_here(&self, network: &NetworkId) -> PathBuf {
-        self.local_dns_records_file(network)
     }
 
     pub(crate) fn sandboxes_directory(&self) -> PathBuf {

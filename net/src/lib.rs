@@ -12,6 +12,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
+mod compat;
 pub mod dns;
 mod host;
 mod kernel;
@@ -29,20 +30,12 @@ mod state;
 pub use error::{Error, Result};
 pub use files::NetPaths;
 pub use host::input_firewall::diagnose_proxy_ports;
-#[allow(deprecated)]
-pub use host::rootless::is_network_closed;
 pub use host::rootless::lacks_network_admin_rights;
-#[allow(deprecated)]
-pub use kernel::descriptors::have_descriptors;
 pub use kernel::descriptors::raise_open_file_limit;
 pub use kernel::move_links::move_links;
 pub use kernel::netns::in_namespace;
 pub use model::endpoints::Endpoints;
 pub use model::ids::{MacAddress, NetworkId, SandboxId, ServiceId};
-#[allow(deprecated)]
-pub use model::intent::NumberedSeal;
-#[allow(deprecated)]
-pub use model::intent::SealedPeer;
 pub use model::intent::{
     Balance, DnsPorts, EncryptedPeer, EndpointIntent, NetworkRef, NodeIntent, NumberedEspKey, OverlayEndpoint,
     OverlayIntent, PortMapping, PublishedPort, SandboxIntent, Seal, ServiceIntent,
@@ -58,14 +51,13 @@ pub use model::results::{
 };
 pub use model::services::Services;
 pub use net::Net;
-#[allow(deprecated)]
-pub use ports::ipv6_listeners::Doors;
 pub use ports::ipv6_listeners::Ipv6Listeners;
 pub use ports::reservation::{HeldPorts, HostPort};
 pub use ports::userland_proxy::run_userland_proxy as lead_to_ports;
 pub use reconcile::diagnose::tunnel_probe::{MarkerListener, TunnelState};
-#[allow(deprecated)]
-pub use reconcile::observe::is_device;
 pub use reconcile::observe::is_physical_link;
 pub use skep_common::PortProtocol;
 pub use state::store::{NetworkSpec, NetworkStore};
+
+#[allow(deprecated)]
+pub use compat::{Doors, NumberedSeal, SealedPeer, have_descriptors, is_device, is_network_closed};

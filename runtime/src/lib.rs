@@ -23,6 +23,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
 pub mod cdi;
+mod compat;
 mod copy;
 mod docker_paths;
 mod error;
@@ -44,10 +45,6 @@ mod shim_log;
 mod streams;
 mod watch;
 
-#[allow(deprecated)]
-pub use copy::pack_here;
-#[allow(deprecated)]
-pub use copy::unpack_here;
 pub use copy::{Change, ChangeKind, Owner, PathStatus, Placement, archive_pipe, pack_host_path, unpack_to_host_path};
 pub use error::{Error, Result};
 pub use events::{Event, EventReader, Journal, Subject};
@@ -68,8 +65,6 @@ pub use logs::settings::LOG_DRIVERS;
 pub use records::details::{ContainerDetails, ContainerFiles};
 pub use records::list::ContainerSummary;
 pub use records::name_generator::generate_name;
-#[allow(deprecated)]
-pub use records::name_generator::made_up_name;
 pub use records::roots::Roots;
 pub use records::volumes::identity::StoredIdentity;
 pub use records::volumes::locks::VolumeGuard;
@@ -86,3 +81,6 @@ pub use streams::early_attach::{Ahead, Awaited};
 pub use streams::exec::ExecOptions;
 pub use streams::session::{FarEnd, Peer, Session};
 pub use streams::stats::{InterfaceTraffic, StatsSample, TopRow, Traffic, UsageSample};
+
+#[allow(deprecated)]
+pub use compat::{made_up_name, pack_here, unpack_here};

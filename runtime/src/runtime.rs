@@ -188,12 +188,6 @@ impl Runtime {
         Ok(self.load_all_records()?.into_iter().filter_map(value).collect())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `containers_with_label`")]
-    pub fn labelled(&self, label: &str) -> Result<Vec<(String, String)>> {
-        self.containers_with_label(label)
-    }
-
     /// Containers made from an image, and those that it is mounted into, as [`ImageStore::remove`] asks for them.
     pub fn image_users(&self, image: &ImageId) -> Vec<ImageUser> {
         let image = image.to_string();

@@ -108,12 +108,6 @@ impl Runtime {
         let id = self.resolve(name_or_id)?;
         Watch::new(&self.container_paths(&id).directory)?.wait_for_change(patience)
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `wait_for_container_change`")]
-    pub fn changed(&self, name_or_id: &str, patience: Duration) -> Result<()> {
-        self.wait_for_container_change(name_or_id, patience)
-    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
 
+mod compat;
 mod containers;
 mod failure;
 mod frames;
@@ -34,8 +35,6 @@ mod transfer;
 mod version;
 mod volumes;
 
-#[allow(deprecated)]
-pub use serve::Terms;
 pub use serve::{Identity, Listening, ServeError, ServeOptions, TcpClients, TlsFiles, serve, serve_pages};
 
 use axum::Router;
@@ -43,6 +42,9 @@ use skep_engine::Engine;
 use skep_engine::images::BuildRelay;
 use skep_engine::swarm::AgentProgram;
 use skep_image::Environment;
+
+#[allow(deprecated)]
+pub use compat::Terms;
 
 /// State shared by all request handlers.
 #[derive(Debug, Clone)]

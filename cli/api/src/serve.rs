@@ -97,10 +97,6 @@ pub struct ServeOptions {
     pub idle: Option<Duration>,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ServeOptions`")]
-pub type Terms = ServeOptions;
-
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {

@@ -12,7 +12,7 @@ use skep_engine::{Error, ErrorKind};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{FiltersParam, Flag, OptionalBody, Query};
-use crate::transfer::run_blocking;
+use crate::transfer::run_for_request;
 use crate::version::Version;
 
 pub(crate) fn routes() -> Router<Node> {
@@ -24,18 +24,18 @@ pub(crate) fn routes() -> Router<Node> {
 }
 
 async fn list_volumes(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<List>> {
-    run_blocking(move || node.engine.list_volumes(&filters)).await.map(Json)
+    run_for_request(move || node.engine.list_volumes(&filters)).await.map(Json)
 }
 
 async fn inspect_volume(State(node): State<Node>, Path(name): Path<String>) -> Result<Json<Volume>> {
-    run_blocking(move || node.engine.inspect_volume(&name)).await.map(Json)
+    run_for_request(move || node.engine.inspect_volume(&name)).await.map(Json)
 }
 
 async fn create_volume(
     State(node): State<Node>,
     OptionalBody(request): OptionalBody<CreateRequest>,
 ) -> Result<(StatusCode, Json<Volume>)> {
-    let volume = run_blocking(move || node.engine.create_volume(&request)).await?;
+    let volume = run_for_request(move || node.engine.create_volume(&request)).await?;
     Ok((StatusCode::CREATED, Json(volume)))
 }
 
@@ -59,7 +59,7 @@ async fn remove_volume(
     Path(name): Path<String>,
     Query(asked): Query<RemoveParams>,
 ) -> Result<StatusCode> {
-    run_blocking(move || node.engine.remove_volume(&name, asked.force.0)).await?;
+    run_for_request(move || node.engine.remove_volume(&name, asked.force.0)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -72,5 +72,5 @@ async fn prune_volumes(
     if version < Version(42) {
         filters.set("all", "true");
     }
-    run_blocking(move || node.engine.prune_volumes(&PruneVolumes { filters })).await.map(Json)
+    run_for_request(move || node.engine.prune_volumes(&PruneVolumes { filters })).await.map(Json)
 }

@@ -17,6 +17,7 @@
 
 mod bundle;
 mod canonical;
+mod compat;
 mod config;
 mod deferred;
 mod dotenv;
@@ -47,15 +48,14 @@ mod yaml;
 pub use crate::text::decode;
 pub use bundle::Bundle;
 pub use config::Config;
-#[allow(deprecated)]
-pub use load::complete;
 pub use load::{Loaded, Request, load, load_env_files};
 pub use local::LocalProject;
 pub use location::{Error, Place, Result, Warning};
-#[allow(deprecated)]
-pub use project::is_name;
 pub use project::{DEFAULT_NETWORK, Project, Source, is_valid_project_name, restarts_with};
 pub use pulls::ImagePolicy;
+
+#[allow(deprecated)]
+pub use compat::{complete, is_name};
 
 /// Variables by name.
 pub type Environment = std::collections::BTreeMap<String, String>;

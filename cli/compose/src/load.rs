@@ -21,7 +21,7 @@ const ENV_FILE: &str = ".env";
 pub(crate) const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Reads a file.
-type ReadFileFn<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
+pub(crate) type ReadFileFn<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 /// The files and options of a project to load.
 pub struct Request<'a> {
@@ -152,17 +152,6 @@ pub fn load_env_files(
     read: ReadFileFn<'_>,
 ) -> Result<()> {
     read_env_files(environment, directory, named, read, &mut Vec::new())
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `load_env_files`")]
-pub fn complete(
-    environment: &mut Environment,
-    directory: &Path,
-    named: &[PathBuf],
-    read: ReadFileFn<'_>,
-) -> Result<()> {
-    load_env_files(environment, directory, named, read)
 }
 
 pub(crate) fn read_env_files(

@@ -160,12 +160,6 @@ impl Project {
         with_key_position(&self.tree, Error::new(format!("{}: {words}", path.join("."))), path)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `key_error`")]
-    pub fn refused(&self, path: &[&str], words: impl std::fmt::Display) -> Error {
-        self.key_error(path, words)
-    }
-
     /// A warning about the key at `path`.
     pub fn warning(&self, path: &[&str], words: impl std::fmt::Display) -> Warning {
         Warning { place: self.place(path).cloned(), message: format!("{}: {words}", path.join(".")) }
@@ -175,12 +169,6 @@ impl Project {
     pub fn services_in_dependency_order(&self) -> Vec<&str> {
         // Cycles were rejected when the project was loaded.
         order::topological_sort(&self.dependency_graph()).unwrap_or_default()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `services_in_dependency_order`")]
-    pub fn ordered(&self) -> Vec<&str> {
-        self.services_in_dependency_order()
     }
 
     /// The named services and their dependencies, in dependency order; all services if none is named.
@@ -206,12 +194,6 @@ impl Project {
             .collect())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `select_services`")]
-    pub fn selected(&self, names: &[String], with_dependencies: bool) -> Result<Vec<&str>> {
-        self.select_services(names, with_dependencies)
-    }
-
     /// These services, and those that are to be restarted with them.
     pub fn with_restarted_dependents(&self, names: &[String]) -> Vec<String> {
         let (mut found, mut next) = (names.to_vec(), 0);
@@ -222,12 +204,6 @@ impl Project {
             found.extend(more);
         }
         found
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `with_restarted_dependents`")]
-    pub fn restarted_with(&self, names: &[String]) -> Vec<String> {
-        self.with_restarted_dependents(names)
     }
 
     /// Where a secret or a config comes from. `kind` is `secrets` or `configs`.
@@ -254,12 +230,6 @@ impl Project {
             Some(Origin::IncludeVariable(value)) => Some(value),
             _ => self.environment.get(name).map(String::as_str),
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `secret_or_config_source`")]
-    pub fn source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
-        self.secret_or_config_source(kind, key, blob)
     }
 
     /// The whole project as one YAML file, in long syntax.
@@ -457,12 +427,6 @@ pub(crate) fn normalize_project_name(name: &str) -> String {
 /// Whether the name is valid for a single-host project.
 pub fn is_valid_project_name(name: &str) -> bool {
     name.chars().all(is_project_name_char) && !name.starts_with(['-', '_']) && !name.is_empty()
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `is_valid_project_name`")]
-pub fn is_name(name: &str) -> bool {
-    is_valid_project_name(name)
 }
 
 fn is_project_name_char(character: char) -> bool {

@@ -62,12 +62,6 @@ impl Certificate {
         };
         Ok(Self { identity, fingerprint: Some(digits.join(":")) })
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `self_signed`")]
-    pub fn made_for(names: Vec<String>) -> Result<Self, CertificateError> {
-        Self::self_signed(names)
-    }
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ async fn run_service_edit(
     edit: impl AsyncFnOnce(Swarm) -> skep_engine::Result<()> + Send + 'static,
 ) -> Result<()> {
     let runtime = Handle::current();
-    let editing = tokio::task::spawn_blocking(move || runtime.block_on(async { edit(engine.swarm().await?).await }));
+    let editing = skep_engine::spawn_blocking(move || runtime.block_on(async { edit(engine.swarm().await?).await }));
     Ok(editing.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the service update did not complete")))?)
 }
 

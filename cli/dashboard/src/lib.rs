@@ -16,6 +16,7 @@
 mod assets;
 mod certificate;
 mod changes;
+mod compat;
 mod failure;
 mod fields;
 mod guard;

@@ -10,6 +10,7 @@
 #![allow(missing_docs)] // The fields' documentation is docker's: https://docs.docker.com/reference/api/engine/
 
 pub mod blob;
+mod compat;
 pub mod container;
 pub mod create;
 pub mod event;
@@ -42,6 +43,9 @@ use serde_json::Value;
 use self::json::Lenient;
 use skep_base::error::{Error, Result};
 
+#[allow(deprecated)]
+pub use compat::moment;
+
 /// The Docker API version that these types describe.
 pub const API_VERSION: &str = "1.50";
 
@@ -57,12 +61,6 @@ const PORTAINER_UI_FIELDS: [&str; 2] = ["$$hashKey", "registryId"];
 /// Parses a JSON timestamp; `None` for Go's zero time.
 pub fn parse_json_time(text: &str) -> Option<Timestamp> {
     (text != NEVER).then(|| text.parse().ok()).flatten()
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `parse_json_time`")]
-pub fn moment(text: &str) -> Option<Timestamp> {
-    parse_json_time(text)
 }
 
 /// A field that is missing, null, or has a value.

@@ -15,6 +15,9 @@ use super::mount::{Driver, Mount};
 use super::privileges::Privileges;
 use skep_base::error::{Error, Result};
 
+#[allow(deprecated)]
+pub use crate::compat::KeptPort;
+
 with_parts! {
     ServiceSpec: other;
     TaskSpec: other;
@@ -768,10 +771,6 @@ pub struct ConflictingPort {
     pub protocol: String,
     pub published_port: u32,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `ConflictingPort`")]
-pub type KeptPort = ConflictingPort;
 
 /// The address of a service on a network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Empty, NEVER};
 
+#[allow(deprecated)]
+pub use crate::compat::{ProcessorTime, Processors};
+
 /// A sample, with the CPU counters of the previous one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -97,10 +100,6 @@ pub struct CpuStats {
     pub throttling_data: Throttling,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `CpuStats`")]
-pub type Processors = CpuStats;
-
 /// The container's own CPU usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -109,10 +108,6 @@ pub struct CpuUsage {
     pub usage_in_kernelmode: u64,
     pub usage_in_usermode: u64,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `CpuUsage`")]
-pub type ProcessorTime = CpuUsage;
 
 /// CPU throttling counters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,6 +17,8 @@ pub(crate) mod container;
 pub(crate) mod deprecated;
 pub(crate) mod image;
 pub(crate) mod log_archive;
+#[cfg(test)]
+mod manual_tests;
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;

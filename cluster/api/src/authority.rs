@@ -37,12 +37,6 @@ impl RootCa {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `desired_node_authority`")]
-    pub fn wanted(&self) -> NodeAuthority {
-        self.desired_node_authority()
-    }
-
     /// A copy without the secrets that only managers may see.
     pub fn without_keys(mut self) -> Self {
         self.key_pem.clear();

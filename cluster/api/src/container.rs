@@ -40,22 +40,10 @@ impl BlobReference {
         !self.on_change.is_empty()
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `updates_in_running_task`")]
-    pub fn is_live(&self) -> bool {
-        self.updates_in_running_task()
-    }
-
     /// The signal that notifies the process of the file's new content.
     pub fn reload_signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
         let on_change = if new.on_change.is_empty() { &self.on_change } else { &new.on_change };
         on_change.strip_prefix("signal=")
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `reload_signal`")]
-    pub fn signal<'a>(&'a self, new: &'a AssignedBlob) -> Option<&'a str> {
-        self.reload_signal(new)
     }
 
     /// Where in the container the file is.

@@ -5,6 +5,7 @@
 mod authority;
 mod certificate;
 mod codec;
+mod compat;
 mod container;
 mod network_key;
 mod proxy;

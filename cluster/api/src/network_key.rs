@@ -7,7 +7,7 @@ use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 use crate::NetworkKey;
 
 /// Octets of a key for AES-GCM in ESP: 16 for AES, and 4 of salt (RFC 4106, section 8.1).
-const ESP_KEY_LENGTH: usize = 20;
+pub(crate) const ESP_KEY_LENGTH: usize = 20;
 
 struct EspKeyLength;
 
@@ -27,11 +27,5 @@ impl NetworkKey {
         let filled = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut seal));
         debug_assert!(filled.is_ok(), "the length is far below what HKDF can give");
         seal
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `derive_esp_key`")]
-    pub fn between(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
-        self.derive_esp_key(from, to)
     }
 }

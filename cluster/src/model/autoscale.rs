@@ -77,12 +77,6 @@ impl Service {
         wanted.min(limits.max_replicas).max(limits.min_replicas)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `effective_replicas`")]
-    pub fn scaled(&self, replicas: u64) -> u64 {
-        self.effective_replicas(replicas)
-    }
-
     /// The autoscale status after `running` tasks had this load; `None` if it is unchanged. `replicas` is the count in
     /// the spec, `now_ns` is in nanoseconds since the epoch.
     pub(crate) fn next_autoscale_status(

@@ -63,7 +63,7 @@ pub use ids::{NetworkId, NodeId, TaskId};
 pub(crate) use log::{BrokerRequest, LogBatch, TaskLine};
 pub use log::{LogLine, LogOptions, LogStream};
 pub(crate) use network::{Network, NetworkSpec, parse_vxlan_id_option};
-pub use network::{PREDEFINED_NETWORKS, is_encrypted};
+pub use network::{PREDEFINED_NETWORKS, VXLAN_OPTION, is_encrypted};
 pub use node::Node;
 pub(crate) use node::{NodeAttachment, NodeSpec, NodeStatus, is_usable_data_path_address};
 pub(crate) use option_secret::{OptionSecret, check_may_leave_managers};
@@ -72,8 +72,6 @@ pub(crate) use proxy::{ROUTES_SINCE, proxy_node_filter};
 pub(crate) use resources::{FreeResources, ResourceKind};
 pub use service::{Endpoint, Mode, PortConfig, SPEC_BYTES_MAX, Schedule, Service};
 pub(crate) use service::{EndpointSpec, ServiceSpec, UpdateStatus, VirtualIp};
-#[allow(deprecated)]
-pub use task::Place;
 pub use task::{
     GRACE_DEFAULT_NS, NetworkAttachment, NetworkAttachmentSpec, RESTART_DELAY_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS,
     Task, TaskSlot, TaskSpec,
@@ -82,3 +80,6 @@ pub(crate) use task::{PortStatus, ResourceRequirements, RestartPolicy, TaskStatu
 pub use tunnel::{TunnelEnd, TunnelProgram};
 pub use update::{MONITOR_DEFAULT_NS, UpdateConfig};
 pub(crate) use update::{Phase, UPDATE_IN_PROGRESS};
+
+#[allow(deprecated)]
+pub use crate::compat::Place;

@@ -67,17 +67,17 @@ pub fn is_encrypted(driver_options: &BTreeMap<String, String>) -> Result<bool, S
 }
 
 /// Docker's driver option for choosing an overlay's VXLAN ID.
-const VXLAN_IDENTIFIERS: &str = "com.docker.network.driver.overlay.vxlanid_list";
+pub const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// The VXLAN ID set in an overlay's driver options, if any.
 ///
 /// # Errors
 /// The value is not a valid VXLAN ID.
 pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
-    let Some(text) = driver_options.get(VXLAN_IDENTIFIERS) else { return Ok(None) };
+    let Some(text) = driver_options.get(VXLAN_OPTION) else { return Ok(None) };
     let chosen = text.parse().ok().filter(|vni| (1..1 << 24).contains(vni));
     chosen.map(Some).ok_or_else(|| {
-        format!("invalid value {text:?} for --opt {VXLAN_IDENTIFIERS}: give one number between 1 and 16777215")
+        format!("invalid value {text:?} for --opt {VXLAN_OPTION}: give one number between 1 and 16777215")
     })
 }
 

@@ -32,10 +32,6 @@ pub enum TaskSlot {
     Node(NodeId),
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `TaskSlot`")]
-pub type Place = TaskSlot;
-
 /// A task's resource limits and reservations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ResourceRequirements {
@@ -269,21 +265,9 @@ impl Task {
         if self.slot == 0 { TaskSlot::Node(self.node_id.clone()) } else { TaskSlot::Slot(self.slot) }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `task_slot`")]
-    pub fn place(&self) -> TaskSlot {
-        self.task_slot()
-    }
-
     /// Orders the tasks of a slot, oldest first, regardless of the clocks of the leaders that created them.
     pub fn creation_order_key(&self) -> (u64, i64, &TaskId) {
         (self.made_at_version, self.meta.created_at_ns, &self.id)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `creation_order_key`")]
-    pub fn age(&self) -> (u64, i64, &TaskId) {
-        self.creation_order_key()
     }
 
     /// When it started waiting to be set to RUNNING, in nanoseconds since the epoch.
@@ -354,12 +338,6 @@ impl Task {
         self.desired_state <= TaskState::Running
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `is_desired_to_run`")]
-    pub fn is_wanted(&self) -> bool {
-        self.is_desired_to_run()
-    }
-
     /// Whether another task is to take its place, on another node.
     pub(crate) fn is_moving_to_other_node(&self) -> bool {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
@@ -377,12 +355,6 @@ impl Task {
             }
             _ => task.is_desired_to_run() && !task.is_running_as_desired() && task.failures > 0,
         })
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `should_stop_rebalance`")]
-    pub fn ends_moves<'a>(tasks: impl IntoIterator<Item = &'a Self>, requested_at_ns: i64) -> bool {
-        Self::should_stop_rebalance(tasks, requested_at_ns)
     }
 
     /// Whether it runs, and is meant to.

@@ -102,12 +102,6 @@ impl Service {
         takes_none && self.required_node_for_slot(place) == Some(node.id.as_str())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `update_skips_slot`")]
-    pub fn passes_over(&self, place: &TaskSlot, node: &Node) -> bool {
-        self.update_skips_slot(place, node)
-    }
-
     /// Whether tasks that the update has not reached yet restart with their old spec.
     pub(crate) fn is_rollout_paused_or_canary(&self) -> bool {
         self.phase() == Phase::Paused || self.unpromoted_canary_count().is_some()

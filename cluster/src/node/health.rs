@@ -36,12 +36,6 @@ impl Vitals {
         standing.wait_for(Option::is_some).await.ok();
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `wait_until_started`")]
-    pub async fn started(&self) {
-        self.wait_until_started().await
-    }
-
     /// `None` unless the node is an active member of a swarm.
     pub fn member_addresses(&self) -> Option<MemberAddresses> {
         let Some(SwarmStatus::Member(active)) = self.0.borrow().clone() else { return None };
@@ -60,23 +54,11 @@ impl Vitals {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `unready_reason`")]
-    pub fn hindrance(&self) -> Option<String> {
-        self.unready_reason()
-    }
-
     /// Registers the current metrics: Raft's on a manager, and the whole swarm's on the leader.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let known = self.0.borrow().clone();
         if let Some(SwarmStatus::Member(active)) = known {
             active.register_metrics(registry);
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `register_metrics`")]
-    pub fn register(&self, registry: &mut Registry) {
-        self.register_metrics(registry)
     }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use skep_common::blocking::run_blocking;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -76,7 +77,7 @@ async fn sync_autolock(
     }
     let was_locked = keys.is_autolock_enabled();
     let (writer, files) = (raft.clone(), parts.files.clone());
-    let written = tokio::task::spawn_blocking(move || reencrypt_node_files(&writer, &files, wanted)).await;
+    let written = run_blocking(move || reencrypt_node_files(&writer, &files, wanted)).await;
     written.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
     tracing::info!(
         locked = keys.is_autolock_enabled(),

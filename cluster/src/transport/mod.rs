@@ -22,8 +22,6 @@ pub(crate) use address::{join_host_port, parse as parse_address};
 pub use identity::Caller;
 pub(crate) use identity::{IdentityError, organizational_unit, parse_certificate_identity};
 pub(crate) use managers::Managers;
-#[allow(deprecated)]
-pub use peers::channel_with;
 pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
 pub use peers::{Peers, channel_with_tls_config};
 pub use refusal::REFUSED_PREFIX;
@@ -37,6 +35,9 @@ use std::net::SocketAddr;
 use skep_common::ErrorKind;
 use socket2::SockRef;
 use tokio::net::TcpStream;
+
+#[allow(deprecated)]
+pub use crate::compat::channel_with;
 
 /// The HTTP/2 flow control window of one call. A slow reader fills this, not the connection's window.
 const CALL_WINDOW: u32 = 256 << 10;

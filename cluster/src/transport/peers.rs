@@ -143,17 +143,6 @@ pub fn channel_with_tls_config(
     lazy_channel(addr, timing, clock.clone(), move |target| (target, config.clone()))
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `channel_with_tls_config`")]
-pub fn channel_with(
-    addr: &str,
-    timing: Timing,
-    clock: &Arc<dyn Clock>,
-    config: Arc<ClientConfig>,
-) -> Result<Channel, WireError> {
-    channel_with_tls_config(addr, timing, clock, config)
-}
-
 /// A channel that connects on first use. `way` chooses the target address and TLS configuration for each connection
 /// attempt.
 fn lazy_channel(

@@ -158,12 +158,6 @@ impl CredentialFiles {
             json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &elsewhere) }).to_string(),
         ))
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `to_auth_json`")]
-    pub fn written_out(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
-        self.to_auth_json(registries)
-    }
 }
 
 /// The per-registry credential helpers that the files name, except those for the registries in `asked`.

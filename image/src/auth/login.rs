@@ -9,11 +9,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
+use skep_common::blocking::run_blocking_or_unwind;
 use skep_common::files::{Durability, FileLock, replace};
 
 use super::files::{self, docker_server_key, normalize_registry_key, registry_host, url_key_registry};
 use super::{AuthError, CredentialFiles};
-use crate::blocking::run_blocking;
 use crate::environment::Environment;
 use crate::reference::{DEFAULT_DOMAIN, Reference};
 use crate::registries::{Registries, RegistriesError};
@@ -93,12 +93,6 @@ pub fn stored_login(server: Option<&str>, files: &CredentialFiles) -> Result<Opt
     Ok(kept.filter(|kept| !kept.username.is_empty() && !kept.password.is_empty()))
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `stored_login`")]
-pub fn kept_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
-    stored_login(server, files)
-}
-
 /// Verifies a user name and password with a registry (default docker.io) and stores them.
 ///
 /// # Errors
@@ -114,7 +108,7 @@ pub async fn login(
     let path = options.file.clone().ok_or(AuthError::NoHome)?;
     let (name, credentials) = (server.clone(), Credentials::basic(username, password));
     let directories = options.program_directories.clone();
-    let file = run_blocking(move || store_credentials(path, &directories, &name, &credentials)).await?;
+    let file = run_blocking_or_unwind(move || store_credentials(path, &directories, &name, &credentials)).await?;
     Ok(LoginOutcome { server, file })
 }
 

@@ -9,8 +9,6 @@ mod login;
 
 pub use files::CredentialFiles;
 pub(crate) use files::StoredCredentials;
-#[allow(deprecated)]
-pub use login::kept_login;
 pub use login::{LoginOptions, LoginOutcome, LogoutOutcome, check_login, login, logout, stored_login};
 
 use std::io;

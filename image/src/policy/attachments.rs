@@ -8,9 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use skep_common::files::files_with_extension;
 
 use super::{PolicyError, policy_scopes_for_image};
-use crate::registry::files_with_extension;
 
 /// The per-scope settings from each `registries.d` directory.
 #[derive(Debug)]

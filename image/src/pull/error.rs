@@ -134,12 +134,6 @@ impl PullError {
         matches!(self, PullError::Manifest(ManifestError::Unsupported { .. }))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `is_non_image_artifact`")]
-    pub fn is_no_image(&self) -> bool {
-        self.is_non_image_artifact()
-    }
-
     /// Whether the registry says that there is no such image.
     #[must_use]
     pub fn is_not_found(&self) -> bool {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skep_common::blocking::run_blocking;
 use skep_common::files::FileLock;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
@@ -172,7 +173,7 @@ impl LayerTask<'_> {
         let (expected, store) = (self.diff_id, self.store.clone());
         // The thread keeps the work directory alive: dropping the future must not remove it underneath.
         let work = Arc::clone(&self.work);
-        let threads = tokio::task::spawn_blocking(move || {
+        let threads = run_blocking(move || {
             let staged = stage(&mut incoming, &directory);
             let result = staged.and_then(|staged| match staged.diff_id {
                 actual if actual != expected => Err(StageError::WrongDiffId { expected, actual }),

@@ -32,10 +32,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_common::blocking::run_blocking_or_unwind;
 use tokio::sync::Semaphore;
 
 use self::peers::PeerSources;
-use crate::blocking::run_blocking;
 use crate::config::{CONFIG_BYTES_MAX, ConfigDocument};
 use crate::digest::{Digest, ImageId};
 use crate::export::detect_manifest_media_type;
@@ -122,7 +122,7 @@ pub async fn pull(
     let repository = options.repository_client(reference).await?;
     let sources = Sources::new(PeerSources::from_options(options), repository);
     let on_disk = store.clone();
-    run_blocking(move || on_disk.remove_stale_work_dirs()).await?;
+    run_blocking_or_unwind(move || on_disk.remove_stale_work_dirs()).await?;
     let mut outline = fetch_image_metadata(store, &sources, reference, options).await?;
     sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
     if let Some(demands) = &demands {
@@ -135,12 +135,12 @@ pub async fn pull(
         // Nothing is written, so nothing has to be held.
         outline.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
         if !sources.served_by_peers() {
-            run_blocking(move || on_disk.make_image_durable(&id)).await?;
+            run_blocking_or_unwind(move || on_disk.make_image_durable(&id)).await?;
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
     let (held, record) = (outline.gc_roots(), outline.to_image_record());
-    let work = run_blocking(move || {
+    let work = run_blocking_or_unwind(move || {
         on_disk.create_work_dir().and_then(|work| on_disk.protect_from_gc(&work, &held).map(|()| work))
     })
     .await?;
@@ -149,7 +149,7 @@ pub async fn pull(
     store_manifests_and_config(store, &work, &mut outline).await?;
     layers(store, &work, &sources, &outline, options, progress).await?;
     let (store, are_near) = (store.clone(), sources.served_by_peers());
-    run_blocking(move || {
+    run_blocking_or_unwind(move || {
         let committed = match (was_complete, are_near) {
             (true, true) => Ok(()),
             (true, false) => store.make_image_durable(&id),
@@ -172,7 +172,7 @@ async fn store_manifests_and_config(
 ) -> Result<(), StoreError> {
     let (manifests, config) = (std::mem::take(&mut outline.manifests), std::mem::take(&mut outline.config));
     let (store, work, id) = (store.clone(), Arc::clone(work), outline.image.config.digest);
-    run_blocking(move || {
+    run_blocking_or_unwind(move || {
         for (digest, bytes) in &manifests {
             store.put_blob_if_missing(&work, digest, bytes, false)?;
         }

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use skep_common::blocking::run_blocking_or_unwind;
+
 use super::{Neighbour, PullError};
 use crate::auth::{AuthError, CredentialFiles, StoredCredentials};
-use crate::blocking::run_blocking;
 use crate::environment::Environment;
 use crate::platform::Platform;
 use crate::policy::PolicyFiles;
@@ -68,12 +69,6 @@ impl PullOptions {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.1.0", note = "use `for_environment`")]
-    pub fn from_environment() -> Result<PullOptions, PullError> {
-        PullOptions::for_environment(&Environment::of_current_process())
-    }
-
     /// The endpoints for a reference, with the credentials for each.
     pub(crate) async fn repository_client(&self, reference: &Reference) -> Result<Repository, PullError> {
         self.repository_client_at(reference, self.registries.endpoints(reference).map_err(PullError::Registries)?).await
@@ -135,7 +130,7 @@ impl PullOptions {
         let (files, registry, repository) =
             (self.credential_files.clone(), endpoint.registry.clone(), endpoint.repository.clone());
         // A credential helper may have to prompt the user.
-        run_blocking(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
+        run_blocking_or_unwind(move || files.find(&registry, &repository)).await.map_err(PullError::Credentials)
     }
 }
 

@@ -91,12 +91,6 @@ impl LayerEvent {
             _ => None,
         }
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `bytes_done_and_total`")]
-    pub fn count(&self) -> Option<(u64, u64)> {
-        self.bytes_done_and_total()
-    }
 }
 
 /// Awaits `work`, and meanwhile calls `tell` periodically when the counter `come` has changed.

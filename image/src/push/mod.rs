@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
+use skep_common::blocking::run_blocking_or_unwind;
 use tokio::time::sleep;
 
-use crate::blocking::run_blocking;
 use crate::digest::{Digest, ImageId};
 use crate::export::ExportManifest;
 use crate::manifest::Descriptor;
@@ -70,7 +70,7 @@ pub async fn push(
     let (id, work) = find_and_hold_image(store, reference)?;
     let image = {
         let store = store.clone();
-        run_blocking(move || compress::compress_for_push(&store, &id)).await?
+        run_blocking_or_unwind(move || compress::compress_for_push(&store, &id)).await?
     };
     let mut parcels = plan_uploads(store, reference, options, &id, &image)?;
     let sources: Vec<String> = parcels.iter().flat_map(|parcel| parcel.sources.clone()).collect();
@@ -95,7 +95,7 @@ pub async fn push(
     push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
     let pushed = Pushed { id, digest: image.digest, size: image.bytes.len() as u64 };
     let (store, name) = (store.clone(), reference.with_digest_only(image.digest));
-    run_blocking(move || record_repo_digest(&store, &work, id, image, name)).await?;
+    run_blocking_or_unwind(move || record_repo_digest(&store, &work, id, image, name)).await?;
     Ok(pushed)
 }
 

@@ -7,10 +7,10 @@ use reqwest::Url;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use skep_common::daemon_json;
+use skep_http::resolve_blocking;
 
 use super::{Endpoint, RegistriesError, Scheme};
 use crate::reference::{DEFAULT_DOMAIN, Reference};
-use crate::registry::resolve_blocking;
 
 /// The registry settings of `daemon.json`.
 #[derive(Debug, Clone, Default)]

@@ -33,8 +33,6 @@ mod remove;
 mod unsynced;
 
 pub use self::lease::Lease;
-#[allow(deprecated)]
-pub use self::unsynced::Edition;
 pub use self::unsynced::IndexVersion;
 pub use error::StoreError;
 pub use image::{Image, ImageUser, Layer, Removed};
@@ -247,12 +245,6 @@ impl ImageStore {
         Ok(names.filter(|(name, _)| name.digest().is_none() && name.name() == repository.name()).collect())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `repository_tags`")]
-    pub fn tags_of(&self, repository: &Reference) -> Result<Vec<(Reference, ImageId)>, StoreError> {
-        self.repository_tags(repository)
-    }
-
     /// Maps each known repository digest to its image.
     ///
     /// # Errors
@@ -262,23 +254,11 @@ impl ImageStore {
         Ok(self.read_index()?.references.iter().filter_map(|(name, id)| Some((*name.digest()?, *id))).collect())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `images_by_repo_digest`")]
-    pub fn digests(&self) -> Result<BTreeMap<Digest, ImageId>, StoreError> {
-        self.images_by_repo_digest()
-    }
-
     /// When a registry was last queried for this image by tag, or else when the image was stored. `None` if unknown.
     #[must_use]
     pub fn last_checked_at(&self, id: &ImageId) -> Option<Timestamp> {
         // Blobs are immutable, so the file's mtime is free to record this.
         Timestamp::try_from(fs::metadata(self.blob_path(&id.0)).ok()?.modified().ok()?).ok()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `last_checked_at`")]
-    pub fn asked_at(&self, id: &ImageId) -> Option<Timestamp> {
-        self.last_checked_at(id)
     }
 
     /// Records when a registry was queried for an image.
@@ -290,12 +270,6 @@ impl ImageStore {
         fs::File::open(&path).and_then(|file| file.set_modified(time.into())).during("change", &path)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `set_last_checked_at`")]
-    pub fn set_asked_at(&self, id: &ImageId, time: Timestamp) -> Result<(), StoreError> {
-        self.set_last_checked_at(id, time)
-    }
-
     /// Whether the image with this tag is known to have been in the tag's registry repository, which may have a newer
     /// one by now.
     ///
@@ -305,12 +279,6 @@ impl ImageStore {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
         Ok(index.find_reference(tag).is_some_and(|(_, id)| index.is_from_registry(tag, &id)))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `is_from_registry`")]
-    pub fn is_of_registry(&self, tag: &Reference) -> Result<bool, StoreError> {
-        self.is_from_registry(tag)
     }
 
     /// The tags for which [`ImageStore::is_from_registry`] is false, each with its image. Corrupt images are skipped.

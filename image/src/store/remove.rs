@@ -104,17 +104,6 @@ impl ImageStore {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `prune_matching_images`")]
-    pub fn prune_among(
-        &self,
-        all: bool,
-        is_meant: &dyn Fn(&ImageId) -> bool,
-        in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
-    ) -> Result<Vec<Removed>, StoreError> {
-        self.prune_matching_images(all, is_meant, in_use)
-    }
-
     /// Removes an image with all its names, unless it is in use, its names have changed, or it was used after `last_used`.
     /// On return, the file system reports the space as free.
     ///

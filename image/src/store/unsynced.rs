@@ -26,10 +26,6 @@ pub struct IndexVersion {
     fresh: Option<FileStamp>,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `IndexVersion`")]
-pub type Edition = IndexVersion;
-
 /// Identifies a file until it is replaced: inode, and mtime in seconds and nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct FileStamp(u64, i64, i64);
@@ -59,12 +55,6 @@ impl ImageStore {
         (settled.is_some() || fresh.is_some()).then_some(IndexVersion { settled, fresh })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `index_version`")]
-    pub fn edition(&self) -> Option<IndexVersion> {
-        self.index_version()
-    }
-
     /// Makes all images durable. Blocks until the disk has synced.
     ///
     /// # Errors
@@ -80,12 +70,6 @@ impl ImageStore {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `make_durable`")]
-    pub fn settle(&self) -> Result<(), StoreError> {
-        self.make_durable()
-    }
-
     /// As [`ImageStore::make_durable`], but only if this image is unsynced. For callers that need it to survive power loss.
     ///
     /// # Errors
@@ -96,12 +80,6 @@ impl ImageStore {
             self.read_unsynced_index()?.is_some_and(|fresh| fresh.images.contains_key(id))
         };
         if is_fresh { self.make_durable() } else { Ok(()) }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `make_image_durable`")]
-    pub fn settle_image(&self, id: &ImageId) -> Result<(), StoreError> {
-        self.make_image_durable(id)
     }
 
     /// Records an image as [`ImageStore::commit_image`] does, but leaves syncing to [`ImageStore::make_durable`].

@@ -74,12 +74,6 @@ impl RecordFile {
         answer.shuffled = answer.addresses.len() > 1;
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `add_address`")]
-    pub fn add(&mut self, name: &str, address: impl Into<IpAddr>) {
-        self.add_address(name, address)
-    }
-
     /// Adds an address to each name. The first is the primary name, the rest are aliases.
     pub(crate) fn add_name_and_aliases(
         &mut self,

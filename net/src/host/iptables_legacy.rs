@@ -32,12 +32,6 @@ impl Net {
         let is_news = self.uplink.is_none() && blocks_forwarding() && !is_said();
         is_news.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `take_legacy_firewall_warning`")]
-    pub fn warning(&self) -> Option<String> {
-        self.take_legacy_firewall_warning()
-    }
 }
 
 /// Whether iptables-legacy drops all forwarded traffic.

@@ -94,12 +94,6 @@ pub fn lacks_network_admin_rights() -> bool {
     (!getuid().is_root() || in_user_namespace()) && is_refused()
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `lacks_network_admin_rights`")]
-pub fn is_network_closed() -> bool {
-    lacks_network_admin_rights()
-}
-
 /// The user's rootless network namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct Uplink {

@@ -15,12 +15,6 @@ pub fn raise_open_file_limit() -> usize {
     usize::try_from(most).unwrap_or(usize::MAX)
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `raise_open_file_limit`")]
-pub fn have_descriptors() -> usize {
-    raise_open_file_limit()
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
+use skep_common::confined::{Links, Missing, resolve};
 
 /// The placeholder for the link name in per-link sysctls.
 const LINK: &str = "IFNAME";
@@ -72,10 +73,7 @@ impl Settings {
                 missing.insert(openat(&all, *part, directory, Mode::empty())?)
             }
         };
-        let mut at = found.try_clone()?;
-        for component in directories {
-            at = openat(&at, *component, directory, Mode::empty())?;
-        }
+        let at = resolve(found.as_fd(), directories.join("/").as_bytes(), Links::Refuse, Missing::Fail)?;
         Ok(openat(&at, *file, SAFE_OPEN_FLAGS | access, Mode::empty())?)
     }
 }

@@ -52,12 +52,6 @@ impl Endpoints {
         self.all.range((network.clone(), Ipv4Addr::UNSPECIFIED)..=(network.clone(), Ipv4Addr::BROADCAST))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `on_network`")]
-    pub fn on(&self, network: &NetworkId) -> impl Iterator<Item = &Arc<OverlayEndpoint>> + use<'_> {
-        self.on_network(network)
-    }
-
     /// A service's endpoints on a network; with `None`, those without a service.
     pub(crate) fn for_service(
         &self,

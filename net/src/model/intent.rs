@@ -366,10 +366,6 @@ pub struct NumberedEspKey {
     pub seal: Seal,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `NumberedEspKey`")]
-pub type NumberedSeal = NumberedEspKey;
-
 /// A node with which packets of encrypted overlays are exchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptedPeer {
@@ -380,10 +376,6 @@ pub struct EncryptedPeer {
     /// The keys accepted for packets from it: the last eight at most.
     pub incoming: Vec<NumberedEspKey>,
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `EncryptedPeer`")]
-pub type SealedPeer = EncryptedPeer;
 
 /// Default VXLAN UDP port (RFC 7348, section 5).
 pub(crate) const VXLAN_PORT: u16 = 4789;

@@ -44,12 +44,6 @@ impl NetworkDriver {
     pub fn assigns_container_addresses(self) -> bool {
         matches!(self, Self::Bridge | Self::Macvlan | Self::Ipvlan)
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `assigns_container_addresses`")]
-    pub fn is_joined(self) -> bool {
-        self.assigns_container_addresses()
-    }
 }
 
 /// A network of this machine, as stored.
@@ -141,21 +135,9 @@ impl NetworkDefinition {
         self.name == names::canonical_network_name(name) || self.id.as_str() == name
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `matches_name_or_id`")]
-    pub fn is_called(&self, name: &str) -> bool {
-        self.matches_name_or_id(name)
-    }
-
     /// Whether containers find each other by name on it: on all bridges but the default one.
     pub fn resolves_container_names(&self) -> bool {
         self.driver.assigns_container_addresses() && !self.is_predefined() && self.name != names::GATEWAY_BRIDGE
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `resolves_container_names`")]
-    pub fn has_names(&self) -> bool {
-        self.resolves_container_names()
     }
 
     /// Whether its containers attach to a bridge on this host.

@@ -109,12 +109,6 @@ impl Endpoint {
         self.default_route || self.ipv6.as_ref().is_some_and(|ipv6| ipv6.default_route)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `has_default_route`")]
-    pub fn leads_out(&self) -> bool {
-        self.has_default_route()
-    }
-
     /// Whether the endpoint is on a host bridge, and so reachable from the host.
     pub(crate) fn is_bridged(&self) -> bool {
         !self.overlay && self.parent.is_none()
@@ -144,12 +138,6 @@ impl BoundPort {
                     == (Some(self.host_ip), self.container_port, self.protocol)
                     && port.host_port.is_none_or(|number| number == self.host_port)
             })
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `is_ipv4_only`")]
-    pub fn is_for_ipv4_alone(&self, asked: &[PortMapping]) -> bool {
-        self.is_ipv4_only(asked)
     }
 }
 

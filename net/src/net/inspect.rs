@@ -62,12 +62,6 @@ impl Net {
         Ok(found.is_some_and(|it| it.service.is_none() && it.node_address == node.intent.data_path_address))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `is_address_leased`")]
-    pub fn is_lent(&self, network: &NetworkId, address: Ipv4Addr, name: &str) -> Result<bool> {
-        self.is_address_leased(network, address, name)
-    }
-
     /// Whether this kernel can carry the encrypted overlay `name`.
     ///
     /// # Errors
@@ -77,12 +71,6 @@ impl Net {
         let _lock = self.paths.acquire_lock()?;
         let tried = Linux::new(&self.paths).probe_ipsec();
         tried.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `check_encryption_support`")]
-    pub fn try_sealing(&self, name: &str) -> Result<()> {
-        self.check_encryption_support(name)
     }
 
     /// Reports host settings that block container traffic.
@@ -185,12 +173,6 @@ impl Net {
     /// When the kernel's links and routes cannot be read.
     pub fn underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
         outside_async_runtime(|| self.read_underlay_info(data_path))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `underlay_info`")]
-    pub fn surroundings(&self, data_path: Ipv4Addr) -> Result<Surroundings> {
-        self.underlay_info(data_path)
     }
 
     fn read_underlay_info(&self, data_path: Ipv4Addr) -> Result<Surroundings> {

@@ -173,24 +173,12 @@ impl Net {
         self.uplink.as_ref().and_then(Uplink::helper_pid)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `rootless_helper_pid`")]
-    pub fn uplink_program(&self) -> Option<i32> {
-        self.rootless_helper_pid()
-    }
-
     /// Tears down the rootless network namespace, once no container uses it.
     ///
     /// # Errors
     /// Part of the namespace could not be removed.
     pub fn tear_down_rootless_netns(&self) -> Result<()> {
         self.uplink.as_ref().map_or(Ok(()), Uplink::tear_down)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `tear_down_rootless_netns`")]
-    pub fn lower_uplink(&self) -> Result<()> {
-        self.tear_down_rootless_netns()
     }
 
     /// The networks defined on this machine.
@@ -356,12 +344,6 @@ impl Net {
         self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox_file(id).exists())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `last_disconnect_started_at`")]
-    pub fn last_to_leave_before(&self, id: &SandboxId) -> Option<SystemTime> {
-        self.last_disconnect_started_at(id)
-    }
-
     fn disconnect_in_current_netns(&self, id: &SandboxId, record: &Path) -> Result<()> {
         let _locks = self.paths.acquire_lock_queued(Queue::Leaving)?;
         let own = match load::<SandboxRecord>(record)? {
@@ -433,12 +415,6 @@ impl Net {
         Ok(ids)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `list_sandboxes_missing_netns`")]
-    pub fn without_namespace(&self) -> Result<Vec<SandboxId>> {
-        self.list_sandboxes_missing_netns()
-    }
-
     /// Loads the sandbox records. Cached ones are re-read only if they were replaced.
     fn sandbox_records(&self) -> Result<Arc<Vec<Arc<SandboxRecord>>>> {
         self.all_records.get(&self.paths.sandboxes_directory(), |_| self.read_sandbox_records())
@@ -491,12 +467,6 @@ impl Net {
             }
         }
         failure.map_or(Ok(gone), Err)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `disconnect_dead_sandboxes`")]
-    pub fn gc(&self, live: impl Fn(&SandboxId) -> bool) -> Result<Vec<SandboxId>> {
-        self.disconnect_dead_sandboxes(live)
     }
 
     /// Rejects a namespace name collision between two IDs with the same first twelve characters.

@@ -75,12 +75,6 @@ impl Net {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `update_mesh_ports`")]
-    pub fn publish(&self, id: &SandboxId, network: &NetworkId, ports: &[PublishedPort]) -> Result<()> {
-        self.update_mesh_ports(id, network, ports)
-    }
-
     /// Changes the TCP ports of a container that HTTP proxies may connect to. Connections continue.
     ///
     /// # Errors

@@ -443,21 +443,9 @@ impl Net {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `store_network_outcomes`")]
-    pub fn note_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
-        self.store_network_outcomes(outcomes)
-    }
-
     /// The last value given to [`Net::store_network_outcomes`]. An agent of an earlier release writes none.
     pub fn load_network_outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
         skep_common::files::load(&self.paths.network_outcomes_file()).ok().flatten()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `load_network_outcomes`")]
-    pub fn outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
-        self.load_network_outcomes()
     }
 
     /// Whether this process is an agent, which runs a full scan every few seconds.
@@ -490,12 +478,6 @@ impl Net {
         if let Err(failure) = self.apply_node(&intent) {
             tracing::debug!(%failure, "cannot drain local tasks; they will leave the mesh one by one");
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `drain_local_tasks`")]
-    pub fn pass_over_own_tasks(&self) {
-        self.drain_local_tasks()
     }
 
     /// Removes the node's whole overlay data plane (`swarm leave`).

@@ -28,10 +28,6 @@ pub struct Ipv6Listeners {
     epoll: Epoll,
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `Ipv6Listeners`")]
-pub type Doors = Ipv6Listeners;
-
 impl Ipv6Listeners {
     /// Listens on the ports published on all host addresses. `None` if there are none, or none can be bound: IPv6 is
     /// unavailable, or another process holds them.

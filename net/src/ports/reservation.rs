@@ -45,23 +45,11 @@ impl HeldPorts {
         self.held.keys().any(|(_, held, of)| (*held, *of) == (port, protocol))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `holds_port`")]
-    pub fn has(&self, port: u16, protocol: PortProtocol) -> bool {
-        self.holds_port(port, protocol)
-    }
-
     /// Reserves the `wanted` ports that are free and not yet reserved. Returns those that another program has. Half of
     /// the process's descriptor limit is left for other uses.
     pub fn reserve_ports(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
         let is_few = self.held.len() + wanted.len() <= PORTS_WITHIN_DEFAULT_LIMIT;
         self.reserve_ports_up_to(if is_few { PORTS_WITHIN_DEFAULT_LIMIT } else { raise_open_file_limit() / 2 }, wanted)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `reserve_ports`")]
-    pub fn take(&mut self, wanted: &[HostPort]) -> Vec<HostPort> {
-        self.reserve_ports(wanted)
     }
 
     fn reserve_ports_up_to(&mut self, most: usize, wanted: &[HostPort]) -> Vec<HostPort> {

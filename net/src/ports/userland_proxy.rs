@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::PortProtocol;
+use skep_common::blocking::run_blocking;
 use skep_common::error::chain_of;
 use skep_common::files::load;
 use socket2::{Socket, Type};
@@ -95,7 +96,7 @@ pub fn run_userland_proxy(net: Net, id: SandboxId, given: Vec<OwnedFd>, mut star
         }
         writeln!(starter).ok();
         // The parent writes nothing: the read returns when it exits.
-        tokio::task::spawn_blocking(move || starter.read(&mut [0])).await.ok();
+        run_blocking(move || starter.read(&mut [0])).await.ok();
     });
     runtime.shutdown_background();
     Ok(())

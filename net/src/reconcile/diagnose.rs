@@ -60,12 +60,6 @@ impl Net {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `diagnose_and_repair`")]
-    pub fn examine(&self, repair: bool) -> Result<Vec<Finding>> {
-        self.diagnose_and_repair(repair)
-    }
-
     /// What is wrong with the machine itself, whatever runs on it: its firewall, and limits that are too low.
     ///
     /// # Errors
@@ -76,12 +70,6 @@ impl Net {
         findings.extend(warn_if_neighbour_table_small(&find_low_table_limits(|path| sysctl::read(path).ok())));
         findings.extend(warn_if_file_limit_low(raise_open_file_limit()));
         Ok(findings)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `diagnose_host_settings`")]
-    pub fn examine_machine(&self) -> Result<Vec<Finding>> {
-        self.diagnose_host_settings()
     }
 
     /// Reports differences between the kernel state and the plan.
@@ -239,12 +227,6 @@ impl Net {
             self.disable_checksum_offload(&record)?;
         }
         Ok(are_spoilt.is_some())
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `probe_and_fix_checksums`")]
-    pub fn try_checksums(&self) -> Result<bool> {
-        self.probe_and_fix_checksums()
     }
 }
 

@@ -58,12 +58,6 @@ pub fn is_physical_link(link: &str) -> bool {
     find_host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `is_physical_link`")]
-pub fn is_device(link: &str) -> bool {
-    is_physical_link(link)
-}
-
 /// Observes the state within the scope. For namespaces that only the node uses, `known` is trusted, since they may have
 /// thousands of entries. Their links are still read, because containers come and go.
 pub(crate) fn observe_kernel_state(linux: &mut Linux, scope: &Scope, desired: &Plan, mut known: Plan) -> Result<Plan> {

@@ -77,12 +77,6 @@ impl Net {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `repair_if_damaged`")]
-    pub fn look_after(&self) -> Result<()> {
-        self.repair_if_damaged()
-    }
-
     /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
     fn host_network_may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };

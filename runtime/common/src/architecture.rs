@@ -10,12 +10,6 @@ pub fn to_go_architecture(name: &str) -> &str {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `to_go_architecture`")]
-pub fn architecture(name: &str) -> &str {
-    to_go_architecture(name)
-}
-
 /// The architecture that this program was made for, which is the machine's.
 pub fn host_architecture() -> &'static str {
     to_go_architecture(std::env::consts::ARCH)

@@ -104,12 +104,6 @@ impl Text {
         self.write_u32(flag.into());
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `write_bool`")]
-    pub fn flag(&mut self, flag: bool) {
-        self.write_bool(flag)
-    }
-
     /// `s`
     pub fn string(&mut self, text: &str) {
         self.write_u32(saturating_u32_length(text.len()));
@@ -146,21 +140,9 @@ impl Text {
         });
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `write_properties`")]
-    pub fn properties(&mut self, properties: &[Property]) {
-        self.write_properties(properties)
-    }
-
     /// Writes an empty array of structures.
     pub fn write_empty_struct_array(&mut self) {
         self.write_array(8, |_| {});
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `write_empty_struct_array`")]
-    pub fn nothing(&mut self) {
-        self.write_empty_struct_array()
     }
 
     fn write_variant(&mut self, value: &Value) {

@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+#[allow(deprecated)]
+pub use crate::compat::given;
+
 const UNITS: [(&str, f64); 8] =
     [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("μs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3600e9)];
 
@@ -18,12 +21,6 @@ pub fn nanoseconds(duration: Duration) -> i64 {
 /// Converts nanoseconds to a duration; `None` unless positive.
 pub fn positive_duration(nanoseconds: i64) -> Option<Duration> {
     (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds.unsigned_abs()))
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `positive_duration`")]
-pub fn given(nanoseconds: i64) -> Option<Duration> {
-    positive_duration(nanoseconds)
 }
 
 /// A duration parse error, with Go's messages.

@@ -62,12 +62,6 @@ impl<T: Keyed> KeyedSet<T> {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `diff_against`")]
-    pub fn since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = Difference<'a, T>> {
-        self.diff_against(before)
-    }
-
     /// The items added or changed since `before`.
     pub fn new_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Arc<T>> {
         self.diff_against(before).filter_map(|(_, new)| new)

@@ -6,8 +6,14 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
-pub mod alone;
 mod architecture;
+#[cfg(target_os = "linux")]
+pub mod attributes;
+#[cfg(target_os = "linux")]
+pub mod blocking;
+mod compat;
+#[cfg(target_os = "linux")]
+pub mod confined;
 #[cfg(target_os = "linux")]
 pub mod daemon_json;
 #[cfg(target_os = "linux")]
@@ -43,33 +49,10 @@ pub mod template;
 pub mod tls;
 pub mod waiting;
 
-#[allow(deprecated)]
-pub use architecture::architecture;
 pub use architecture::{host_architecture, to_go_architecture};
 pub use error::ErrorKind;
 pub use health::HealthCheck;
 pub use port::PortProtocol;
 
-/// The earlier name of [`keyed_map`].
-#[deprecated(since = "0.2.0", note = "use `keyed_map`")]
-pub mod keyed {
-    pub use crate::keyed_map::*;
-}
-
-/// The earlier name of [`subprocess`].
-#[deprecated(since = "0.2.0", note = "use `subprocess`")]
-pub mod programs {
-    pub use crate::subprocess::*;
-}
-
-/// The earlier name of [`shell_words`].
-#[deprecated(since = "0.2.0", note = "use `shell_words`")]
-pub mod words {
-    pub use crate::shell_words::*;
-}
-
-/// The earlier name of [`parallel`].
-#[deprecated(since = "0.2.0", note = "use `parallel`")]
-pub mod at_once {
-    pub use crate::parallel::*;
-}
+#[allow(deprecated)]
+pub use compat::{alone, architecture, at_once, keyed, programs, words};

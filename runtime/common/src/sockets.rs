@@ -9,6 +9,9 @@ use std::path::Path;
 
 use crate::PortProtocol;
 
+#[allow(deprecated)]
+pub use crate::compat::linux::served_connections;
+
 /// States of linux/tcp_states.h.
 const ESTABLISHED: u8 = 1;
 const SYN_RECEIVED: u8 = 3;
@@ -103,12 +106,6 @@ pub fn inbound_connection_count(pid: i32) -> usize {
         + count_inbound_connections(
             &["tcp", "tcp6"].map(|name| parse_socket_table(&read(name)).collect::<Vec<_>>()).concat(),
         )
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `inbound_connection_count`")]
-pub fn served_connections(pid: i32) -> usize {
-    inbound_connection_count(pid)
 }
 
 fn count_inbound_connections(all: &[Socket]) -> usize {

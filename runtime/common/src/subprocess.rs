@@ -4,6 +4,9 @@ use std::io;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
+#[allow(deprecated)]
+pub use crate::compat::end_within;
+
 /// How often the child is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -25,10 +28,4 @@ pub fn wait_or_kill(child: &mut Child, limit: Duration) -> io::Result<Option<Exi
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `wait_or_kill`")]
-pub fn end_within(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
-    wait_or_kill(child, limit)
 }

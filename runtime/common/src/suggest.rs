@@ -1,5 +1,8 @@
 //! "Did you mean" suggestions for mistyped words.
 
+#[allow(deprecated)]
+pub use crate::compat::closest;
+
 /// The candidate that `typed` most likely is a misspelling or the beginning of.
 pub fn closest_match<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let typed = typed.to_lowercase().replace('-', "_");
@@ -11,12 +14,6 @@ pub fn closest_match<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a s
     };
     // A word from a file may have any length.
     candidates.into_iter().filter(|_| typed.len() <= 64).filter_map(rank).min().map(|(_, candidate)| candidate)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `closest_match`")]
-pub fn closest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    closest_match(typed, candidates)
 }
 
 #[cfg(test)]

@@ -317,12 +317,6 @@ pub fn pack_host_path(path: &str, follow: bool, archive: &mut dyn Write) -> io::
     pack::pack_path(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, follow, archive)
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `pack_host_path`")]
-pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
-    pack_host_path(path, follow, archive)
-}
-
 /// Unpacks an archive from a container to `path` on this host. With `keep_owners`, everything is created as it was
 /// there. Otherwise the caller owns the files and devices are skipped, since a mode chosen by the container could open
 /// a host device to all users. Returns the number of skipped devices.
@@ -331,12 +325,6 @@ pub fn pack_here(path: &str, follow: bool, archive: &mut dyn Write) -> io::Resul
 /// A file cannot be written, or the archive is invalid.
 pub fn unpack_to_host_path(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     unpack::unpack_to_host(&Root::open(Path::new("/"))?, &to_absolute_path(path)?, keep_owners, archive)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `unpack_to_host_path`")]
-pub fn unpack_here(path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
-    unpack_to_host_path(path, keep_owners, archive)
 }
 
 /// Makes a path absolute but keeps its ending: `x/` and `x/.` differ in meaning from `x`.

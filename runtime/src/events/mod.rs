@@ -91,12 +91,6 @@ impl Journal {
         self.record(Subject::Container, action, &record.id, said);
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `record_container_event`")]
-    pub fn container(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
-        self.record_container_event(record, action, more)
-    }
-
     /// As [`Self::record_container_event`], for callers that do not have the container's record in memory.
     pub(crate) fn record_container_event_from_disk(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
         match files::load_json::<ContainerRecord>(&paths.config_file()) {
@@ -111,12 +105,6 @@ impl Journal {
         let mut said = labels.clone();
         said.extend(to_attribute_map([("name", name)]));
         self.record(Subject::Image, action, id, said);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `record_image_event`")]
-    pub fn image(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
-        self.record_image_event(action, id, name, labels)
     }
 
     /// Records a prune and the number of bytes it reclaimed.

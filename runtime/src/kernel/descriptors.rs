@@ -50,12 +50,6 @@ pub fn inherited_sockets(count: u32) -> io::Result<Vec<OwnedFd>> {
     (3..).take(count as usize).map(|number| crate::kernel::sys::borrow_fd(number).try_clone_to_owned()).collect()
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `inherited_sockets`")]
-pub fn handed_over(count: u32) -> io::Result<Vec<OwnedFd>> {
-    inherited_sockets(count)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

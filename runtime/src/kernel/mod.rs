@@ -58,8 +58,6 @@ pub(crate) use cgroup::stat_device_node;
 pub use config::*;
 pub(crate) use container::create_fenced;
 pub use container::{Created, Stdio, create, delete, kill_all, start};
-#[allow(deprecated)]
-pub use descriptors::handed_over;
 pub use descriptors::inherited_sockets;
 pub use error::{KernelError, ProcessError, ProcessErrorKind, Result};
 pub use filesystem::remove_with_mounts;
@@ -69,6 +67,7 @@ pub use lsm::{apparmor, selinux};
 pub(crate) use mounts::{mount_stopped_container_files, open_rootfs_without_submounts};
 pub use skep_common::procfs::start_ticks as start_time;
 pub(crate) use spec::expand_devices;
-#[expect(deprecated, reason = "kept for programs written against 0.1.0")]
-pub use sys::trim_stack;
 pub use sys::{share_heaps, trim_memory};
+
+#[allow(deprecated)]
+pub use crate::compat::{handed_over, trim_stack};

@@ -218,12 +218,6 @@ impl Runtime {
         })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `set_ingress_ports`")]
-    pub fn publish(&self, name_or_id: &str, network: &str, ports: &[PublishedPort]) -> Result<()> {
-        self.set_ingress_ports(name_or_id, network, ports)
-    }
-
     /// Replaces the ports that HTTP proxies may connect to at a container's endpoint on `network`. Established
     /// connections are kept.
     ///

@@ -58,12 +58,6 @@ impl Runtime {
         self.remove_stale_resources(&found)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `repair_crashed_state`")]
-    pub fn heal(&self) -> Result<()> {
-        self.repair_crashed_state()
-    }
-
     /// Lists all containers, repairing those that need it. An intact container's files are read at most once, and not
     /// at all if another process has cached them since they changed.
     pub(crate) fn scan_containers(&self) -> Result<ContainerScan> {
@@ -108,12 +102,6 @@ impl Runtime {
             Some((record, state)) => Ok((record, self.add_latest_health_results(&id, state))),
             None => self.record(&id).map(|(record, state)| (Arc::new(record), state)),
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `cached_container_record`")]
-    pub fn known_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
-        self.cached_container_record(name_or_id)
     }
 
     /// Whether a container's cached state is current and needs no repair.
@@ -204,12 +192,6 @@ impl Runtime {
         Ok(failed.into_iter().map(|(record, error)| (record.name, error)).collect())
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `restart_containers_after_reboot`")]
-    pub fn recover(&self) -> Result<Vec<(String, Error)>> {
-        self.restart_containers_after_reboot()
-    }
-
     /// Starts one container after a reboot, if it is `wanted`. It stays in `waiting` while its network is unavailable.
     fn restart_after_reboot(
         &self,
@@ -268,12 +250,6 @@ impl Runtime {
             _ => {}
         }
         Ok(left.len())
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `start_containers_awaiting_overlay`")]
-    pub fn recover_waiting(&self) -> Result<usize> {
-        self.start_containers_awaiting_overlay()
     }
 
     /// Whether a container needs a swarm network that this host does not have yet, or depends on a container in

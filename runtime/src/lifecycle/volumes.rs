@@ -104,7 +104,7 @@ impl VolumeMountSource {
             target: target.display().to_string(),
             source: std::io::Error::other(reason),
         };
-        let look_up = |name: &str| match skep_image::resolve_blocking(name) {
+        let look_up = |name: &str| match skep_http::resolve_blocking(name) {
             Ok(addresses) => addresses.first().map(ToString::to_string).ok_or_else(|| format!("no such host: {name}")),
             Err(error) => Err(error),
         };

@@ -46,12 +46,6 @@ impl Runtime {
     pub fn ignored_docker_settings(&self) -> Vec<String> {
         daemon_json::read().map_or_else(|error| vec![error.to_string()], |settings| ignored_setting_warnings(&settings))
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `ignored_docker_settings`")]
-    pub fn unheeded_settings(&self) -> Vec<String> {
-        self.ignored_docker_settings()
-    }
 }
 
 /// The pools for automatically assigned subnets in Docker's settings; empty if there are none.

@@ -23,9 +23,3 @@ pub fn generate_name(attempt: usize) -> String {
         _ => format!("{adjective}_{noun}{}", rand::random::<u16>()),
     }
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `generate_name`")]
-pub fn made_up_name(attempt: usize) -> String {
-    generate_name(attempt)
-}

@@ -83,12 +83,6 @@ impl Runtime {
         Session::for_container(self.clone(), record.id, state.shim, socket).map(Ahead::Running)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `wait_for_next_exit`")]
-    pub fn end_ahead(&self, name_or_id: &str) -> Result<Ahead> {
-        self.wait_for_next_exit(name_or_id)
-    }
-
     /// Registers a waiting client; `None` if the container has started meanwhile.
     fn register_early_client(&self, record: &ContainerRecord, request: &Request) -> Result<Option<Awaited>> {
         let id = &record.id;

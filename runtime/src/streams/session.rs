@@ -83,12 +83,6 @@ impl Session {
         Ok(Self::new(socket, PeerKind::Elsewhere(far))?.with_settings(terminal, takes_input, Vec::new()))
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `remote`")]
-    pub fn elsewhere(socket: UnixStream, far: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
-        Self::remote(socket, far, terminal, takes_input)
-    }
-
     fn new(socket: UnixStream, kind: PeerKind) -> Result<Self> {
         socket.set_nonblocking(true).map_err(Error::syscall_error("make the socket non-blocking"))?;
         Ok(Self { socket, peer: Peer(kind), terminal: false, takes_input: false, warnings: Vec::new() })

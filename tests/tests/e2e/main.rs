@@ -65,6 +65,7 @@ mod log_archive;
 mod logs;
 mod machine;
 mod manual;
+mod manual_yaml;
 mod meddling;
 mod metrics;
 mod migrate;

@@ -96,7 +96,7 @@ mod extended {
         assert!(backtrace.contains("in main () at cli/src/main.rs:"), "{backtrace}");
         let notices = inside("cat share/doc/skep/THIRD-PARTY-NOTICES");
         assert!(
-            ["GNU C Library", "GNU LESSER GENERAL PUBLIC LICENSE", "openraft"]
+            ["GNU C Library", "GNU LESSER GENERAL PUBLIC LICENSE", "openraft", "The xterm.js authors"]
                 .iter()
                 .all(|text| notices.contains(text))
         );

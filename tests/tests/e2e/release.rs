@@ -81,6 +81,7 @@ mod extended {
         };
         let names = column("name");
         assert!(names.is_superset(&["glibc", "libgcc", "rust-std", "libzstd", "ring", "openraft"].into()), "{names:?}");
+        assert!(names.is_superset(&["@xterm/xterm", "@xterm/addon-fit"].into()), "{names:?}");
         assert!(names.is_disjoint(&["proptest", "serde_derive", "cc", "windows-sys"].into()), "{names:?}");
         let edges = sbom["dependencies"].as_array().unwrap().iter().flat_map(|it| it["dependsOn"].as_array().unwrap());
         assert_eq!(edges.map(|it| it.as_str().unwrap()).collect::<BTreeSet<_>>(), column("bom-ref"));

@@ -14,7 +14,7 @@ use super::compat;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Body, FiltersParam, Flag, Query};
-use crate::transfer::run_blocking;
+use crate::transfer::run_for_request;
 use crate::version::Version;
 
 #[derive(Default, Deserialize)]
@@ -39,7 +39,7 @@ pub(super) async fn create_container(
     let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };
     let warnings = compat::upgrade_create_request(&mut request, version)?;
     let engine = node.engine.clone();
-    let request = run_blocking(move || {
+    let request = run_for_request(move || {
         engine.check_container(&request)?;
         let platform = PlatformChoice::read(request.platform.as_deref())?;
         engine.has_image(&request.body.config.image, &platform, PullPolicy::Never)?;
@@ -53,7 +53,7 @@ pub(super) async fn create_container(
     created.warnings.extend(warnings);
     // The response to a start has no body. The creation has succeeded even if the container is already gone.
     let (engine, id) = (node.engine.clone(), created.id.clone());
-    created.warnings.extend(run_blocking(move || engine.expected_selinux_denials(&id)).await.unwrap_or_default());
+    created.warnings.extend(run_for_request(move || engine.expected_selinux_denials(&id)).await.unwrap_or_default());
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn update_container(
     Body(mut body): Body<UpdateRequest>,
 ) -> Result<Json<Value>> {
     compat::upgrade_update_request(&mut body.resources, version);
-    run_blocking(move || node.engine.update_container(&id, &UpdateContainer::read(&body)?)).await?;
+    run_for_request(move || node.engine.update_container(&id, &UpdateContainer::read(&body)?)).await?;
     Ok(Json(json!({ "Warnings": null })))
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn rename_container(
     if asked.name.is_empty() {
         return Err(Failure::bad_request("Neither old nor new names may be empty"));
     }
-    run_blocking(move || node.engine.rename_container(&id, &asked.name)).await?;
+    run_for_request(move || node.engine.rename_container(&id, &asked.name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -103,7 +103,7 @@ pub(super) async fn remove_container(
     Query(asked): Query<RemoveParams>,
 ) -> Result<StatusCode> {
     if asked.link.0 {
-        run_blocking(move || node.engine.remove_link(&id)).await?;
+        run_for_request(move || node.engine.remove_link(&id)).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
     let how = RemoveContainer { force: asked.force.0, volumes: asked.v.0 };
@@ -125,7 +125,7 @@ pub(super) async fn prune_containers(
     State(node): State<Node>,
     FiltersParam(filters): FiltersParam,
 ) -> Result<Json<Value>> {
-    let pruned = run_blocking(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
+    let pruned = run_for_request(move || node.engine.prune_containers(&PruneContainers { filters })).await?;
     // Go encodes a nil slice as `null`.
     let deleted = (!pruned.containers_deleted.is_empty()).then_some(pruned.containers_deleted);
     Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))

@@ -25,7 +25,7 @@ use crate::failure::Result;
 use crate::frames::{Channel, Framing};
 use crate::hijack::{ClientReader, Hijack};
 use crate::query::{Body, OptionalBody, Query};
-use crate::transfer::{ActivityGuard, run_blocking};
+use crate::transfer::{ActivityGuard, run_for_request};
 use crate::version::Version;
 
 /// `POST /containers/ID/exec`
@@ -36,7 +36,7 @@ pub(super) async fn create_exec(
     Body(asked): Body<ExecRequest>,
 ) -> Result<(StatusCode, Json<Value>)> {
     parse_detach_keys(&asked.detach_keys)?;
-    let (asked, container, options) = run_blocking(move || {
+    let (asked, container, options) = run_for_request(move || {
         let (container, options) = node.engine.prepare_exec(&id, &asked)?;
         Ok::<_, Error>((asked, container, options))
     })
@@ -56,7 +56,7 @@ pub(super) async fn start_exec(
     let (hijack, OptionalBody(how)) = Hijack::read_request::<OptionalBody<StartRequest>>(request).await?;
     let exec = execs.find_exec(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
-    run_blocking(move || engine.check_ready_for_exec(&container)).await?;
+    run_for_request(move || engine.check_ready_for_exec(&container)).await?;
     // Taken here, where the calling client is known.
     let at_work = ActivityGuard::for_exec();
     let size = how.console_size.filter(|_| how.tty).map(|[rows, columns]| (rows, columns));
@@ -123,7 +123,7 @@ pub(super) async fn resize_exec_terminal(
     let (rows, columns) = size.parse_terminal_size()?;
     let exec = execs.find_exec(&id)?;
     let container = exec.container.clone();
-    run_blocking(move || node.engine.check_ready_for_exec(&container)).await?;
+    run_for_request(move || node.engine.check_ready_for_exec(&container)).await?;
     exec.resize_terminal(rows, columns).await;
     Ok(StatusCode::OK)
 }

@@ -15,7 +15,7 @@ use skep_runtime::Owner;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Flag, Query};
-use crate::transfer::{read_body_blocking, run_blocking, stream_blocking_response};
+use crate::transfer::{read_body_blocking, run_for_request, stream_blocking_response};
 
 /// The response header that describes the file at the path.
 const PATH_STAT: &str = "x-docker-container-path-stat";
@@ -51,7 +51,7 @@ pub(super) async fn stat_container_path(
 
 async fn path_stat_header(node: &Node, id: &str, path: &str) -> Result<HeaderValue> {
     let (engine, id, path) = (node.engine.clone(), id.to_owned(), path.to_owned());
-    let stat = run_blocking(move || engine.stat_in_container(&id, &path)).await?;
+    let stat = run_for_request(move || engine.stat_in_container(&id, &path)).await?;
     let text = serde_json::to_vec(&stat).unwrap_or_default();
     HeaderValue::try_from(STANDARD.encode(text)).map_err(|_| ErrorKind::Internal.into())
 }

@@ -19,7 +19,7 @@ use crate::failure::Result;
 use crate::images::load_manifest_descriptors;
 use crate::query::{Flag, Query, parse_filters};
 use crate::response::{remove_empty_fields, remove_fields, to_json_value};
-use crate::transfer::run_blocking;
+use crate::transfer::run_for_request;
 use crate::version::Version;
 
 /// Top-level `NetworkSettings` fields for the default bridge, removed in API 1.52.
@@ -67,7 +67,7 @@ pub(super) async fn list_containers(
         brief: false,
         filters: parse_filters(Some(&asked.filters))?,
     };
-    let told = run_blocking(move || {
+    let told = run_for_request(move || {
         let containers = node.engine.list_containers(&request)?;
         let images = || containers.iter().map(|container| container.image_id.as_str());
         let manifests = load_manifest_descriptors(&node.engine, images(), version)?;
@@ -124,7 +124,7 @@ pub(super) async fn inspect_container(
     Path(id): Path<String>,
     Query(asked): Query<InspectParams>,
 ) -> Result<Json<Value>> {
-    let inspected = run_blocking(move || {
+    let inspected = run_for_request(move || {
         let container = node.engine.inspect_container(&id, asked.size.0)?;
         let manifest =
             load_manifest_descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
@@ -177,7 +177,7 @@ pub(super) async fn list_container_processes(
     Query(asked): Query<TopParams>,
 ) -> Result<Json<Top>> {
     let options: Vec<String> = asked.ps_args.split_whitespace().map(str::to_owned).collect();
-    run_blocking(move || node.engine.top_container(&id, &options)).await.map(Json)
+    run_for_request(move || node.engine.top_container(&id, &options)).await.map(Json)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use super::parse_number_param;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::Query;
-use crate::transfer::run_blocking;
+use crate::transfer::run_for_request;
 use crate::version::Version;
 
 #[derive(Default, Deserialize)]
@@ -42,7 +42,7 @@ pub(super) async fn start_container(
         )
         .into());
     }
-    run_blocking(move || {
+    run_for_request(move || {
         if matches!(node.engine.container_status(&id)?, Status::Running | Status::Restarting) {
             return Ok(StatusCode::NOT_MODIFIED);
         }
@@ -75,7 +75,7 @@ pub(super) async fn stop_container(
     Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
     let how = asked.into_stop_options()?;
-    run_blocking(move || {
+    run_for_request(move || {
         if !node.engine.container_status(&id)?.is_active() {
             return Ok(StatusCode::NOT_MODIFIED);
         }
@@ -92,7 +92,7 @@ pub(super) async fn restart_container(
     Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
     let how = asked.into_stop_options()?;
-    run_blocking(move || node.engine.restart_container(&id, &how)).await?;
+    run_for_request(move || node.engine.restart_container(&id, &how)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -103,19 +103,19 @@ pub(super) async fn kill_container(
     Query(asked): Query<StopParams>,
 ) -> Result<StatusCode> {
     let signal = if asked.signal.is_empty() { "KILL".to_owned() } else { asked.signal };
-    run_blocking(move || node.engine.kill_container(&id, &signal)).await?;
+    run_for_request(move || node.engine.kill_container(&id, &signal)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/ID/pause`
 pub(super) async fn pause_container(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
-    run_blocking(move || node.engine.pause_container(&id)).await?;
+    run_for_request(move || node.engine.pause_container(&id)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/ID/unpause`
 pub(super) async fn unpause_container(State(node): State<Node>, Path(id): Path<String>) -> Result<StatusCode> {
-    run_blocking(move || node.engine.unpause_container(&id)).await?;
+    run_for_request(move || node.engine.unpause_container(&id)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn resize_container_terminal(
     Query(size): Query<ResizeParams>,
 ) -> Result<StatusCode> {
     let (rows, columns) = size.parse_terminal_size()?;
-    run_blocking(move || node.engine.resize_container(&id, rows, columns)).await?;
+    run_for_request(move || node.engine.resize_container(&id, rows, columns)).await?;
     Ok(StatusCode::OK)
 }
 

@@ -16,13 +16,13 @@ use super::{CreateParams, ImageName, parse_platform_json, parse_reference, with_
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{self, Query};
-use crate::transfer::{self, run_blocking};
+use crate::transfer::{self, run_for_request};
 
 /// Registry options for a request: its own credentials, used only for the registry in the image's name. Credentials
 /// that root has saved on this host are not used for a client.
 pub(crate) async fn registry_options(node: &Node, headers: &HeaderMap) -> Result<PullOptions> {
     let environment = node.environment.clone();
-    let options = run_blocking(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
+    let options = run_for_request(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
     let header = headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default();
     // Some clients send an invalid header; Docker treats that as no credentials.
     let registry_credentials = Credentials::from_registry_auth_header(header).unwrap_or_default();
@@ -99,7 +99,7 @@ pub(super) async fn push_image(
         let references = match has_all {
             true => {
                 let engine = node.engine.clone();
-                run_blocking(move || engine.local_tags(&reference)).await?
+                run_for_request(move || engine.local_tags(&reference)).await?
             }
             false => vec![reference],
         };

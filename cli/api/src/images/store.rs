@@ -18,7 +18,7 @@ use crate::Node;
 use crate::failure::{Failure, Result, page_not_found};
 use crate::query::{self, FiltersParam, Flag, OptionalBody, Query, QueryPairs};
 use crate::response::{remove_empty_fields, to_json_value};
-use crate::transfer::run_blocking;
+use crate::transfer::run_for_request;
 use crate::version::Version;
 
 /// Query parameters that limit how much build cache is kept.
@@ -51,7 +51,7 @@ pub(super) async fn list_images(
     }
     let (shared_size, manifests, containers) = (asked.shared_size.0, asked.manifests.0, version >= Version(51));
     let request = ListImages { name: None, filters, shared_size, manifests, containers };
-    let told = run_blocking(move || {
+    let told = run_for_request(move || {
         let mut images = node.engine.list_images(&request)?;
         images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
         let manifests = load_manifest_descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
@@ -126,7 +126,7 @@ pub(super) async fn inspect_image(
         return Err(Failure::bad_request(words));
     }
     let platform = PlatformChoice::read(platform.as_deref())?;
-    let inspected = run_blocking(move || {
+    let inspected = run_for_request(move || {
         let mut image = node.engine.inspect_image(&name, &platform)?;
         if asked.manifests.0 {
             image.manifests = Some(node.engine.image_manifests(&name)?);
@@ -187,7 +187,7 @@ pub(super) async fn get_image_history(
     Query(asked): Query<PlatformParams>,
 ) -> Result<Json<Vec<HistoryItem>>> {
     let platform = PlatformChoice::read(parse_platform_json(asked.platform.as_deref())?.as_deref())?;
-    run_blocking(move || node.engine.image_history(&name, &platform)).await.map(Json)
+    run_for_request(move || node.engine.image_history(&name, &platform)).await.map(Json)
 }
 
 #[derive(Default, Deserialize)]
@@ -209,7 +209,7 @@ pub(super) async fn tag_image(
         let words = "refusing to create an ambiguous tag using digest algorithm as name";
         return Err(Failure::bad_request(words));
     }
-    run_blocking(move || node.engine.tag_image(&name, &target)).await?;
+    run_for_request(move || node.engine.tag_image(&name, &target)).await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -227,12 +227,12 @@ pub(super) async fn remove_image(
     all: QueryPairs,
 ) -> Result<Json<Vec<Deleted>>> {
     let platform = PlatformChoice::read(parse_single_platform(&all.of("platforms"))?.as_deref())?;
-    run_blocking(move || node.engine.remove_image(&name, asked.force.0, &platform)).await.map(Json)
+    run_for_request(move || node.engine.remove_image(&name, asked.force.0, &platform)).await.map(Json)
 }
 
 /// `POST /images/prune`
 pub(super) async fn prune_images(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
-    let pruned = run_blocking(move || node.engine.prune_images(&PruneImages { filters })).await?;
+    let pruned = run_for_request(move || node.engine.prune_images(&PruneImages { filters })).await?;
     let deleted = Some(pruned.images_deleted).filter(|deleted| !deleted.is_empty());
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": pruned.space_reclaimed })))
 }
@@ -248,7 +248,7 @@ pub(super) async fn prune_build_cache(
         let words = format!("{limit} is not supported: the build cache can only be pruned as a whole");
         return Err(Error::new(ErrorKind::NotSupported, words).into());
     }
-    let reclaimed = run_blocking(move || node.engine.prune_builds(&filters)).await?;
+    let reclaimed = run_for_request(move || node.engine.prune_builds(&filters)).await?;
     let deleted = (reclaimed > 0).then_some(["buildah"]);
     Ok(Json(json!({ "CachesDeleted": deleted, "SpaceReclaimed": reclaimed })))
 }
@@ -280,7 +280,7 @@ pub(super) async fn commit_container(
         changes: all.of("changes"),
         no_pause: asked.pause.is_some_and(|pause| !pause.0),
     };
-    let id = run_blocking(move || node.engine.commit_container(&request)).await?;
+    let id = run_for_request(move || node.engine.commit_container(&request)).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
 }
 

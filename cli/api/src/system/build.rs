@@ -16,6 +16,7 @@ use futures::{StreamExt, future, stream};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use skep_common::blocking::spawn_blocking;
 use skep_engine::docker::json::Lenient;
 use skep_engine::docker::progress::Line;
 use skep_engine::error::chain_of;
@@ -24,7 +25,6 @@ use skep_engine::{Engine, Error, ErrorKind};
 use skep_image::{ImageId, Reference};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::Node;

@@ -12,7 +12,7 @@ use crate::failure::Result;
 use crate::images::adapt_summary_to_version;
 use crate::query::{Flag, QueryPairs};
 use crate::response::to_json_value;
-use crate::transfer::run_blocking;
+use crate::transfer::run_for_request;
 use crate::version::Version;
 
 pub(super) async fn get_disk_usage(
@@ -26,7 +26,7 @@ pub(super) async fn get_disk_usage(
         false => words.iter().map(|word| Kind::of_word(word)).collect::<Result<_, Error>>()?,
     };
     let measured = kinds.clone();
-    let mut usage = run_blocking(move || node.engine.disk_usage(&measured)).await?;
+    let mut usage = run_for_request(move || node.engine.disk_usage(&measured)).await?;
     usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
     let is_verbose = asked.of("verbose").first().is_some_and(|text| Flag::of(text).0);
     Ok(Json(usage_json_for_api_version(&usage, &kinds, version, is_verbose)))

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
+use skep_common::blocking::run_blocking;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixStream};
 use tokio::task::JoinSet;
@@ -78,7 +79,7 @@ async fn forward_client_connections(address: SocketAddr, target: Target) -> Resu
         if open.len() >= CLIENT_CONNECTIONS_MAX {
             open.join_next().await;
         }
-        let accepted = tokio::task::spawn_blocking(move || remote::accept(address)).await?;
+        let accepted = run_blocking(move || remote::accept(address)).await?;
         let stream = accepted.context("cannot accept connections")?;
         stream.set_nonblocking(true)?;
         open.spawn(forward_connection(UnixStream::from_std(stream)?, target.clone()));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use skep_common::blocking::run_blocking;
 use skep_engine::services::tunnels::TaskSession;
 use skep_engine::swarm::Swarm;
 
@@ -36,7 +37,7 @@ pub(super) fn relay_task_session(
         let TaskSession { session, carrying, .. } = opened;
         let (over, is_over) = tokio::sync::oneshot::channel::<()>();
         let attending = async {
-            let end = tokio::task::spawn_blocking(move || terminal::relay_session(session, signals, &options)).await;
+            let end = run_blocking(move || terminal::relay_session(session, signals, &options)).await;
             drop(over);
             end
         };

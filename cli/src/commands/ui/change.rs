@@ -1,6 +1,7 @@
 //! The changes that the terminal UI offers with `--allow-changes`: their keys, confirmation text and execution.
 
 use anyhow::Result;
+use skep_common::blocking::run_blocking;
 use skep_engine::containers::RemoveContainer;
 use skep_engine::images::PlatformChoice;
 use skep_engine::nodes::NodeChange;
@@ -10,7 +11,6 @@ use skep_engine::services::image::Pinning;
 use skep_image::PullOptions;
 use skep_runtime::StopOptions;
 
-use super::feed::run_blocking;
 use super::view::{Object, View};
 use crate::context::{self, Node};
 
@@ -129,6 +129,6 @@ impl Change {
             }
             Ok(())
         };
-        run_blocking(work).await
+        run_blocking(work).await?
     }
 }

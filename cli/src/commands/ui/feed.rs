@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
+use skep_common::blocking::run_blocking;
 use skep_common::names::short_id;
 use skep_engine::containers::ListContainers;
 use skep_engine::events::{self, ReadEvents};
@@ -234,13 +235,13 @@ impl Feed {
         let news = match view {
             View::Containers => {
                 let request = ListContainers { all: true, ..ListContainers::default() };
-                FeedUpdate::Containers(run_blocking(move || Ok(engine.list_containers(&request)?)).await?)
+                FeedUpdate::Containers(run_blocking(move || engine.list_containers(&request)).await??)
             }
             View::Images => {
-                FeedUpdate::Images(run_blocking(move || Ok(engine.list_images(&ListImages::default())?)).await?)
+                FeedUpdate::Images(run_blocking(move || engine.list_images(&ListImages::default())).await??)
             }
             View::Volumes => {
-                FeedUpdate::Volumes(run_blocking(move || Ok(engine.list_volumes(&Filters::default())?)).await?.volumes)
+                FeedUpdate::Volumes(run_blocking(move || engine.list_volumes(&Filters::default())).await??.volumes)
             }
             View::Networks => FeedUpdate::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
             View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events | View::Problems => return Ok(()),
@@ -281,9 +282,9 @@ impl Feed {
             let runtime = runtime.clone();
             let new = run_blocking(move || {
                 let running = runtime.list(false)?;
-                Ok(running.iter().filter_map(|container| runtime.stats(&container.id).ok()).collect::<Vec<_>>())
+                anyhow::Ok(running.iter().filter_map(|container| runtime.stats(&container.id).ok()).collect::<Vec<_>>())
             });
-            let old = std::mem::replace(&mut samples, new.await?);
+            let old = std::mem::replace(&mut samples, new.await??);
             let usage = |sample: &StatsSample| {
                 let old = old.iter().find(|old| old.id == sample.id)?;
                 Some((sample.id.clone(), Usage::from_row(&stats::stats_table_row(sample, Some(old), false))))
@@ -317,7 +318,7 @@ impl Feed {
 
     async fn load_inspect_json(&self, opened: u64, object: &Object) -> Result<()> {
         let (node, kind, id) = (self.node.clone(), object.view.object_type_name(), object.id.clone());
-        let found = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await?;
+        let found = run_blocking(move || inspect::find_object_of_kind(&node, &id, kind, false)).await??;
         let lines = output::to_indented_json(&found)?.lines().map(str::to_owned).collect();
         self.teller.send_update(FeedUpdate::Lines(opened, lines)).await;
         Ok(())
@@ -376,9 +377,4 @@ async fn resolve_task_name(
     let name = found.unwrap_or_else(|_| short_id(task).to_owned());
     names.insert(task.to_owned(), name.clone());
     name
-}
-
-/// Runs blocking work on another thread.
-pub(super) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    skep_engine::spawn_blocking(work).await.context("a background task did not complete")?
 }

@@ -66,7 +66,7 @@ pub(super) fn run_terminal_ui(node: &Node, args: &Ui) -> Result<i32> {
         let feed = Feed { node: node.clone(), place, wanted, teller: UpdateSender { news, bell } };
         let desk = UiThread { node: node.clone(), model, want, order, heard, rung };
         let held = Arc::clone(&signals);
-        let sitting = tokio::task::spawn_blocking(move || desk.run_event_loop(held));
+        let sitting = skep_common::blocking::spawn_blocking(move || desk.run_event_loop(held));
         let left = || feed.teller.news.closed();
         // Cancel safe: the UI has closed.
         let reading = async {

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use ring::digest::{SHA256, digest};
+use skep_common::blocking::run_blocking;
 use skep_routes::htpasswd::Users;
 use tokio::sync::Semaphore;
 
@@ -88,7 +89,7 @@ impl BasicAuth {
         let users = self.users.clone();
         // The thread holds the permit, since it continues if the client leaves.
         let verify = move || users.verify(&credentials[..colon], &credentials[colon + 1..]).then_some(permit);
-        let _permit = tokio::task::spawn_blocking(verify).await.ok().flatten().ok_or(UNAUTHORIZED)?;
+        let _permit = run_blocking(verify).await.ok().flatten().ok_or(UNAUTHORIZED)?;
         let mut verified = lock(&self.verified);
         if verified.len() == MAX_CACHED {
             verified.clear();

@@ -197,12 +197,6 @@ impl Server {
         self.zones = Zones::new(config.record_files, config.links);
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `replace_config`")]
-    pub fn change(&mut self, config: Config) {
-        self.replace_config(config)
-    }
-
     /// The ports it listens on, in the container's network namespace.
     ///
     /// # Errors
@@ -215,12 +209,6 @@ impl Server {
     pub fn next_deadline(&self) -> Option<Instant> {
         let forwards = self.forwards.values().map(|f| f.deadline);
         forwards.chain(self.clients.values().map(|c| c.deadline)).min()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `next_deadline`")]
-    pub fn deadline(&self) -> Option<Instant> {
-        self.next_deadline()
     }
 
     /// Handles what is ready and what has run out of time. Never blocks.
@@ -237,12 +225,6 @@ impl Server {
             }
         }
         self.expire_clients_and_forwards(now);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `process_ready_events`")]
-    pub fn run(&mut self, now: Instant) {
-        self.process_ready_events(now)
     }
 
     fn on_udp_readable(&mut self, now: Instant) {

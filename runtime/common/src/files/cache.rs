@@ -107,15 +107,6 @@ impl<T> Cache<T> {
         true
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `load_from_file`")]
-    pub fn take_over(&self, file: &Path) -> bool
-    where
-        T: DeserializeOwned,
-    {
-        self.load_from_file(file)
-    }
-
     /// Saves the cache for the next process, in a file that does not survive a reboot, unless all of it is saved
     /// already. A failure only costs the next process time.
     pub fn save_to_file(&self, file: &Path)
@@ -132,15 +123,6 @@ impl<T> Cache<T> {
         if let Ok(text) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
             replace_unless_locked(file, &text).ok();
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `save_to_file`")]
-    pub fn leave(&self, file: &Path)
-    where
-        T: Serialize,
-    {
-        self.save_to_file(file)
     }
 
     /// The cached result of `read` for a directory, which must be the only one this cache is used for.

@@ -46,12 +46,6 @@ pub fn store_if_changed<T: Serialize + ?Sized>(
     }
 }
 
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `store_if_changed`")]
-pub fn store_news<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durability) -> Result<(), FileError> {
-    store_if_changed(path, value, durability)
-}
-
 fn to_json_line<T: Serialize + ?Sized>(path: &Path, value: &T) -> Result<Vec<u8>, FileError> {
     let mut text = serde_json::to_vec(value).map_err(io::Error::from).map_err(FileError::context("write", path))?;
     text.push(b'\n');

@@ -136,12 +136,6 @@ impl FileLock {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `try_exclusive`")]
-    pub fn attempt(path: &Path) -> Result<Option<Self>, FileError> {
-        Self::try_exclusive(path)
-    }
-
     /// Takes the lock unless it is held. A missing file is not created: it might appear in a directory that is being
     /// removed.
     ///

@@ -7,6 +7,7 @@
 
 mod cache;
 mod json;
+mod list;
 mod lock;
 mod mounts;
 mod remove;
@@ -18,15 +19,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use cache::Cache;
-#[allow(deprecated)]
-pub use json::store_news;
 pub use json::{load, load_all, store, store_if_changed, store_with_reserve};
+pub use list::files_with_extension;
 pub use lock::FileLock;
 pub use mounts::{mount_id, mounts_in_tree, open_unless_mounted, unescape_mount_path};
 pub use remove::{remove_tree, remove_tree_at};
 pub use replace::{Durability, replace, replace_by, replace_with_reserve, reserve, sync_directory};
 pub use size::{DirectorySize, directory_size};
 pub use tree::{is_own, make_directory, make_directory_for_all, remove_file, remove_replaced};
+
+#[allow(deprecated)]
+pub use crate::compat::linux::store_news;
 
 /// A failed operation on a file or directory.
 #[derive(Debug, thiserror::Error)]

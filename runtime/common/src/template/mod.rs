@@ -12,6 +12,9 @@ use gotmpl::parse::Parser;
 use gotmpl::{Template, TemplateError, Value as Item};
 use serde_json::Value;
 
+#[allow(deprecated)]
+pub use crate::compat::compile_with;
+
 /// The field of a row that holds its labels, and that templates call: `{{.Label "key"}}`.
 pub const METHOD: &str = "Label";
 
@@ -53,12 +56,6 @@ pub type Lookup = Box<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
 /// As [`compile_verbatim`], for a file: it has a larger budget and can also call these functions.
 pub fn compile_with_lookups(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
     parse_template(text, Data::Object, lookups, Some(FILE_BYTES))
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "use `compile_with_lookups`")]
-pub fn compile_with(text: &str, lookups: Vec<(&'static str, Lookup)>) -> Result<Compiled, String> {
-    compile_with_lookups(text, lookups)
 }
 
 fn parse_template(

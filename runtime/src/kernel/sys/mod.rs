@@ -76,10 +76,6 @@ pub(crate) fn lock_used_pages() -> io::Result<()> {
     check_syscall_result(unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT) }.into()).map(drop)
 }
 
-/// Does nothing.
-#[deprecated(since = "0.2.0", note = "stacks are no longer trimmed")]
-pub fn trim_stack() {}
-
 /// Returns memory to the kernel while this process is idle: the allocator's free memory, and the executable's pages,
 /// most of which only startup needed. Pages that are needed again come from the page cache.
 pub fn trim_memory() {

@@ -45,7 +45,7 @@ impl Host {
     fn resolve_socket_addresses(&self) -> io::Result<Vec<SocketAddr>> {
         let found = match self.name.parse::<IpAddr>() {
             Ok(address) => vec![address],
-            Err(_) => skep_image::resolve_blocking(&self.name).map_err(io::Error::other)?,
+            Err(_) => skep_http::resolve_blocking(&self.name).map_err(io::Error::other)?,
         };
         Ok(found.into_iter().map(|address| SocketAddr::new(address, self.port)).collect())
     }
@@ -179,7 +179,7 @@ impl Connection {
 fn connect_tls(host: &Host, tls: &Tls) -> io::Result<Connection> {
     let identity = tls.certificate.as_deref().zip(tls.key.as_deref());
     let authorities: Vec<PathBuf> = tls.authorities.iter().cloned().collect();
-    let config = skep_image::tls_client(&authorities, identity, !tls.is_blind).map_err(io::Error::other)?;
+    let config = skep_http::tls_client(&authorities, identity, !tls.is_blind).map_err(io::Error::other)?;
     let name = ServerName::try_from(host.name.clone()).map_err(io::Error::other)?;
     let mut session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
     let mut stream = host.connect_tcp()?;

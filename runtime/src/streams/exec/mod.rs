@@ -80,12 +80,6 @@ impl Runtime {
         Ok(record.id)
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "use `resolve_exec_target`")]
-    pub fn ready_for_exec(&self, name_or_id: &str) -> Result<String> {
-        self.resolve_exec_target(name_or_id)
-    }
-
     fn start_exec_process(
         &self,
         name_or_id: &str,

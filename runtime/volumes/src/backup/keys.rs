@@ -101,6 +101,7 @@ fn derive_cipher(file: &KeyFile, password: &[u8]) -> Option<Cipher> {
     Cipher::new(&encrypt, &k, &r)
 }
 
+#[expect(clippy::disallowed_methods, reason = "restic's key files record their creation time")]
 fn write_new_key(store: &dyn Store, password: &[u8]) -> Result<Key> {
     let (master, (n, r, p), salt) = (MasterKey::new(), SCRYPT_PARAMETERS, random_bytes::<64>()?.to_vec());
     let created = Some(jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC));

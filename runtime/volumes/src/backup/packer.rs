@@ -69,6 +69,7 @@ impl<'a> Packer<'a> {
         full.map_or(Ok(()), |pack| self.upload(pack))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "restic's index records when a pack was written")]
     fn upload(&self, OpenPack { mut data, blobs }: OpenPack) -> Result<()> {
         append_header(&mut data, &blobs, &self.backend.cipher)?;
         let id = self.backend.write_object(FileType::Pack, data)?;

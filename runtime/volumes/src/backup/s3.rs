@@ -59,6 +59,7 @@ impl S3Store {
         format!("{}{name}", self.prefix)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "S3 signatures need the real time")]
     fn send<'a>(
         &self,
         method: Method,

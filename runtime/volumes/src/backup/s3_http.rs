@@ -9,7 +9,8 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Url};
-use skep_image::{Environment, RegistrySettings};
+use skep_http::ClientSettings;
+use skep_image::Environment;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::timeout;
 
@@ -99,9 +100,9 @@ pub(super) struct HttpClient {
 
 impl HttpClient {
     pub(super) fn new(authority: &str, environment: &Environment) -> Result<Self> {
-        let mut settings = RegistrySettings::for_environment(environment);
-        settings.timeouts.connect = CONNECT_TIMEOUT;
-        let client = skep_image::http_client(authority, &settings)
+        let mut settings = ClientSettings::new(environment.certificate_bundle.clone());
+        settings.connect_timeout = CONNECT_TIMEOUT;
+        let client = skep_http::http_client(authority, &settings)
             .map_err(|reason| Error::new(format!("cannot connect to the S3 server {authority}: {reason}")))?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("s3").enable_all().build();
         let runtime = runtime.map_err(|error| Error::io("start the S3 client", &error))?;

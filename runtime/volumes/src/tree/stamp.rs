@@ -65,6 +65,7 @@ impl Stamper {
     }
 
     /// Returns the stamp if every change that a following read misses will alter it. Call it before reading content and attributes.
+    #[expect(clippy::disallowed_methods, reason = "it is compared with the kernel's file times")]
     pub(crate) fn reliable_stamp(&mut self, file: &File, status: &Metadata) -> io::Result<Option<Stamp>> {
         let settled = jiff::Timestamp::now().as_nanosecond() - SETTLE_TIME.as_nanos().cast_signed();
         let ctime = nanoseconds(status.ctime(), status.ctime_nsec());
