@@ -12,25 +12,14 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit, clippy::disallowed_methods)]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
-// Clippy checks attributes inside a macro's expansion at the crate's lint level, so the ACME transport cannot allow its
-// `task_local!` by itself. Each module below turns the lint on again.
-#![allow(clippy::disallowed_macros)]
 
-#[deny(clippy::disallowed_macros)]
 mod agent_lock;
-#[deny(clippy::disallowed_macros)]
 mod convert;
-#[deny(clippy::disallowed_macros)]
 mod executor;
-#[deny(clippy::disallowed_macros)]
 mod images;
-#[deny(clippy::disallowed_macros)]
 pub mod installation;
-#[deny(clippy::disallowed_macros)]
 mod ports;
-#[deny(clippy::disallowed_macros)]
 pub mod proxy;
-#[deny(clippy::disallowed_macros)]
 pub mod volume_data;
 
 pub use agent_lock::{agent_lock_path, agent_pid};

@@ -7,6 +7,7 @@
 mod client;
 mod proxy;
 mod resolver;
+mod retry_after;
 mod settings;
 mod tls;
 
@@ -16,5 +17,6 @@ pub use resolver::{
     AddressScope, Resolver, host_as_ip_address, is_cloud_metadata, is_internal_address, resolve_blocking,
     resolve_host_name,
 };
+pub use retry_after::{record_retry_after, with_retry_after};
 pub use settings::ClientSettings;
 pub use tls::{HostTls, install_crypto_provider, tls_client, tls_config_for_host};

@@ -19,7 +19,7 @@ use skep_cluster::executor::{
 };
 use skep_http::ClientSettings;
 
-use self::transport::{Pacer, Transport, with_retry_after};
+use self::transport::{Pacer, Transport};
 pub(super) use self::transport::{connection_error, retry_after};
 
 /// In each, instant-acme tries three nonces.
@@ -83,7 +83,7 @@ impl Client {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let (result, delay) = with_retry_after(self.with_account(account, requests)).await;
+        let (result, delay) = skep_http::with_retry_after(self.with_account(account, requests)).await;
         if let (Ok(_), Some(delay)) = (&result, delay) {
             lock(&self.delays).insert(url.to_owned(), delay);
         }

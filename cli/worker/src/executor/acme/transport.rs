@@ -1,8 +1,5 @@
 //! The HTTP side of the ACME client: pacing, nonces, `Retry-After` and error responses.
 
-#![allow(clippy::disallowed_macros, reason = "the task-local value lives for one call, so it is not global state")]
-
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::error::Error as StdError;
 use std::fs::File;
@@ -31,15 +28,6 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REPLAY_NONCE: &str = "replay-nonce";
 const NONCES_MAX: usize = 16;
 const NONCE_AGE_MAX: Duration = Duration::from_mins(1);
-
-tokio::task_local! {
-    static LAST_RETRY_AFTER: Cell<Option<Duration>>;
-}
-
-/// Runs requests, and also returns the last `Retry-After` of their responses, which instant-acme does not expose.
-pub(super) async fn with_retry_after<T>(requests: impl Future<Output = T>) -> (T, Option<Duration>) {
-    LAST_RETRY_AFTER.scope(Cell::new(None), async { (requests.await, LAST_RETRY_AFTER.with(Cell::get)) }).await
-}
 
 /// Spaces requests evenly. It holds the time of the next free turn.
 #[derive(Default)]
@@ -120,8 +108,7 @@ impl Transport {
         }
         check_response(parts.status, &parts.headers, &body)?;
         if let Some(delay) = retry_after(&parts.headers) {
-            // Only the calls about an order have the scope.
-            LAST_RETRY_AFTER.try_with(|last| last.set(Some(delay))).ok();
+            skep_http::record_retry_after(delay);
         }
         Ok(BytesResponse { parts, body: Box::new(body) })
     }
