@@ -10,7 +10,7 @@ pub fn to_go_architecture(name: &str) -> &str {
     }
 }
 
-/// The architecture that this program was made for, which is the machine's.
+/// The architecture that this binary was built for, which is the host's.
 pub fn host_architecture() -> &'static str {
     to_go_architecture(std::env::consts::ARCH)
 }
@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_has_one_name() {
+    fn architecture_aliases_normalize_to_go_names() {
         assert_eq!(to_go_architecture("x86_64"), to_go_architecture("amd64"));
         assert_eq!(to_go_architecture("aarch64"), "arm64");
         assert_eq!(to_go_architecture("riscv64"), "riscv64");

@@ -22,7 +22,7 @@ const ERROR: u8 = 3;
 /// The destination of a call.
 #[derive(Debug)]
 pub struct Object {
-    /// The program's name on the bus.
+    /// The service's name on the bus.
     pub name: &'static str,
     /// The object path.
     pub path: &'static str,
@@ -99,12 +99,12 @@ impl Text {
         self.0.extend(number.to_le_bytes());
     }
 
-    /// `b`
+    /// Writes a boolean (D-Bus type `b`).
     pub fn write_bool(&mut self, flag: bool) {
         self.write_u32(flag.into());
     }
 
-    /// `s`
+    /// Writes a string (D-Bus type `s`).
     pub fn string(&mut self, text: &str) {
         self.write_u32(saturating_u32_length(text.len()));
         self.0.extend(text.as_bytes());
@@ -123,13 +123,13 @@ impl Text {
         self.write_u32(0);
         let end_of_length = self.0.len();
         self.pad_to_alignment(alignment);
-        let begin = self.0.len();
+        let start = self.0.len();
         fill(self);
-        let length = saturating_u32_length(self.0.len() - begin);
+        let length = saturating_u32_length(self.0.len() - start);
         self.0[end_of_length - 4..end_of_length].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// `a(sv)`
+    /// Writes an array of properties (D-Bus type `a(sv)`).
     pub fn write_properties(&mut self, properties: &[Property]) {
         self.write_array(8, |text| {
             for (name, value) in properties {
@@ -233,12 +233,12 @@ pub struct Bus {
 }
 
 impl Bus {
-    /// Connects to the system bus. `patience` is the reply timeout.
+    /// Connects to the system bus. `timeout` applies to each reply.
     ///
     /// # Errors
     /// There is no system bus, or it does not respond.
-    pub fn connect(patience: Duration) -> Result<Self, Failure> {
-        let mut bus = Self::connect_to(Path::new(BUS), geteuid().as_raw(), patience)?;
+    pub fn connect(timeout: Duration) -> Result<Self, Failure> {
+        let mut bus = Self::connect_to(Path::new(BUS), geteuid().as_raw(), timeout)?;
         bus.call(&DAEMON, "Hello", "", Text::default())?;
         Ok(bus)
     }
@@ -247,23 +247,24 @@ impl Bus {
     ///
     /// # Errors
     /// Nothing listens on the socket, or the peer rejects this user.
-    pub fn connect_to(socket: &Path, user: u32, patience: Duration) -> io::Result<Self> {
-        Self::authenticate(UnixStream::connect(socket)?, user, patience)
+    pub fn connect_to(socket: &Path, user: u32, timeout: Duration) -> io::Result<Self> {
+        Self::authenticate(UnixStream::connect(socket)?, user, timeout)
     }
 
     /// Authenticates with `AUTH EXTERNAL`; the kernel vouches for the uid.
-    fn authenticate(mut stream: UnixStream, user: u32, patience: Duration) -> io::Result<Self> {
-        stream.set_read_timeout(Some(patience))?;
+    fn authenticate(mut stream: UnixStream, user: u32, timeout: Duration) -> io::Result<Self> {
+        stream.set_read_timeout(Some(timeout))?;
         let user: String = user.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
-        // All at once, so that it has been read when the answer comes: systemd overlooks a short call that it reads with BEGIN.
+        // Send `AUTH` and `BEGIN` together, so that both have been read when the reply arrives: systemd misses a short call that it reads
+        // together with `BEGIN`.
         stream.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes())?;
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n") && answer.len() < 256 {
+        let mut reply = Vec::new();
+        while !reply.ends_with(b"\r\n") && reply.len() < 256 {
             let mut byte = [0];
             stream.read_exact(&mut byte)?;
-            answer.extend(byte);
+            reply.extend(byte);
         }
-        if !answer.starts_with(b"OK") {
+        if !reply.starts_with(b"OK") {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         Ok(Self { stream, serial: 0 })
@@ -365,9 +366,9 @@ mod tests {
         assert!((0..body.len()).all(|length| read(length).is_none()));
     }
 
-    /// As busctl(1) writes them.
+    /// The expected bytes are those that busctl(1) writes.
     #[test]
-    fn messages_are_as_others_write_them() {
+    fn dbus_message_encoding_matches_busctl() {
         let mut body = Text::default();
         body.string("a-b.scope");
         body.string("replace");

@@ -71,9 +71,9 @@ pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
         if unit.is_empty() {
             return Err(DurationError::MissingUnit(text.to_owned()));
         }
-        let known = UNITS.iter().find(|(name, _)| *name == unit);
+        let entry = UNITS.iter().find(|(name, _)| *name == unit);
         let unknown = || DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() };
-        let (_, factor) = known.ok_or_else(unknown)?;
+        let (_, factor) = entry.ok_or_else(unknown)?;
         let term = (number * factor).round();
         if term >= i64::MAX as f64 {
             return Err(invalid());
@@ -84,7 +84,7 @@ pub fn parse_nanoseconds(text: &str) -> Result<i64, DurationError> {
     Ok(sign * total)
 }
 
-/// Nanoseconds from text; negative ones are refused.
+/// Parses a duration into nanoseconds, rejecting negative values.
 ///
 /// # Errors
 /// The text is not a valid duration, or is negative.
@@ -95,7 +95,7 @@ pub fn parse_positive_nanoseconds(text: &str) -> Result<i64, DurationError> {
     }
 }
 
-/// As Go prints a duration: `5s`, `1m30s`, `2160h0m0s`, `1.5s`, `250ms`.
+/// Formats a duration as Go does: `5s`, `1m30s`, `2160h0m0s`, `1.5s`, `250ms`.
 pub fn display(nanoseconds: i64) -> String {
     let sign = if nanoseconds < 0 { "-" } else { "" };
     let nanos = nanoseconds.unsigned_abs();
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_go_reads() {
+    fn duration_parsing_matches_go() {
         for (text, expected) in [
             ("1m30s", 90_000_000_000),
             ("1.5s", 1_500_000_000),
@@ -141,21 +141,21 @@ mod tests {
         ] {
             assert_eq!(parse_nanoseconds(text).unwrap(), expected, "{text}");
         }
-        for (text, words) in [
+        for (text, message) in [
             ("5", "time: missing unit in duration \"5\""),
             ("x", "time: invalid duration \"x\""),
             ("", "time: invalid duration \"\""),
             ("5x", "time: unknown unit \"x\" in duration \"5x\""),
             ("9999999999h", "time: invalid duration \"9999999999h\""),
         ] {
-            assert_eq!(parse_nanoseconds(text).unwrap_err().to_string(), words);
+            assert_eq!(parse_nanoseconds(text).unwrap_err().to_string(), message);
         }
         assert_eq!(parse_positive_nanoseconds("-1s"), Err(DurationError::Negative));
         assert_eq!(parse_positive_nanoseconds("1s"), Ok(1_000_000_000));
     }
 
     #[test]
-    fn prints_as_go() {
+    fn duration_formatting_matches_go() {
         for (value, expected) in [
             (5_000_000_000, "5s"),
             (7_776_000_000_000_000, "2160h0m0s"),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn nanoseconds_stay_in_their_bounds() {
+    fn nanosecond_conversions_saturate_and_reject_non_positive_values() {
         assert_eq!(nanoseconds(Duration::from_millis(2)), 2_000_000);
         assert_eq!(nanoseconds(Duration::MAX), i64::MAX);
         assert_eq!(positive_duration(2_000_000), Some(Duration::from_millis(2)));
@@ -180,13 +180,13 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn what_is_printed_reads_back(millis in 0_i64..1 << 40) {
+        fn formatted_duration_round_trips(millis in 0_i64..1 << 40) {
             let nanos = millis * 1_000_000;
             prop_assert_eq!(parse_nanoseconds(&display(nanos)).unwrap(), nanos);
         }
 
         #[test]
-        fn no_text_is_too_strange(text in ".{0,12}") {
+        fn duration_parser_never_panics(text in ".{0,12}") {
             parse_nanoseconds(&text).ok();
         }
     }

@@ -9,7 +9,7 @@ pub const MACHINE_WENT_DOWN: &str = "stopped: its machine went down";
 /// The same for a task that its shim has stopped because its lease was not renewed.
 pub const LEASE_EXPIRED: &str = "stopped: nobody has said in time that it may go on";
 
-/// The kind of a failure. Callers branch on it, never on the words of an error.
+/// The kind of a failure. Callers branch on it, never on the error message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ErrorKind {
     /// The object named does not exist.
@@ -18,7 +18,7 @@ pub enum ErrorKind {
     Conflict,
     /// The object was changed since it was read: read it again, then try again.
     OutOfSequence,
-    /// Others use the object.
+    /// The object is in use.
     InUse,
     /// The request is invalid.
     BadArgument,
@@ -34,11 +34,11 @@ pub enum ErrorKind {
     Forbidden,
     /// skep cannot do this.
     NotSupported,
-    /// It did not end in time.
+    /// The operation timed out.
     Timeout,
     /// A required component is unavailable: a registry, an agent, a shim.
     Unavailable,
-    /// Everything else: the machine's or skep's own fault.
+    /// Any other failure: a fault of the host or of skep.
     Internal,
 }
 
@@ -61,7 +61,7 @@ impl ErrorKind {
         Self::Internal,
     ];
 
-    /// Its name on the wire. Never changed: nodes of different releases talk to each other.
+    /// The kind's name on the wire. It must never change: nodes of different releases talk to each other.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotFound => "not-found",
@@ -86,7 +86,7 @@ impl ErrorKind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// The status with which an HTTP API answers, as docker's does.
+    /// The HTTP status for this kind, as in Docker's API.
     pub const fn http_status(self) -> u16 {
         match self {
             Self::NotFound => 404,
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_has_a_name_of_its_own() {
+    fn error_kind_names_round_trip() {
         for kind in ErrorKind::ALL {
             assert_eq!(ErrorKind::from_name(kind.name()), Some(kind));
         }

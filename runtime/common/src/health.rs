@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// A health check, as images and docker's API have it. Times in nanoseconds; 0 is the default.
+/// A health check in the format of images and Docker's API. Times are in nanoseconds; 0 means the default.
 ///
 /// Deserialization also accepts the Rust field names, which older records use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,7 +11,7 @@ pub struct HealthCheck {
     /// `["NONE"]`, `["CMD", …]`, `["CMD-SHELL", script]`; empty takes the image's.
     #[serde(rename = "Test", alias = "test", deserialize_with = "null_as_default")]
     pub test: Vec<String>,
-    /// Between two probes (30 s).
+    /// The interval between probes (default 30 s).
     #[serde(rename = "Interval", alias = "interval_ns", deserialize_with = "null_as_default")]
     pub interval_ns: i64,
     /// The timeout of a probe (30 s).
@@ -20,7 +20,7 @@ pub struct HealthCheck {
     /// Failures this soon after the start do not count (0 s).
     #[serde(rename = "StartPeriod", alias = "start_period_ns", deserialize_with = "null_as_default")]
     pub start_period_ns: i64,
-    /// Between two probes during the start period (5 s).
+    /// The interval between probes during the start period (default 5 s).
     #[serde(rename = "StartInterval", alias = "start_interval_ns", deserialize_with = "null_as_default")]
     pub start_interval_ns: i64,
     /// Failures in a row until unhealthy (3).
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_read_as_docker_and_older_records_write_it() {
+    fn health_check_parses_docker_and_legacy_field_names() {
         let check = HealthCheck { test: vec!["CMD".to_owned(), "x".to_owned()], retries: 5, ..HealthCheck::default() };
         let docker = r#"{"Test":["CMD","x"],"Interval":0,"Timeout":0,"StartPeriod":0,"StartInterval":0,"Retries":5}"#;
         assert_eq!(serde_json::to_string(&check).unwrap(), docker);

@@ -1,6 +1,6 @@
 //! Formats and parses human-readable durations and sizes as Docker does (github.com/docker/go-units).
 //!
-//! Not `humantime`, `jiff` or `bytesize`: the words and the rounding are docker's, byte for byte, and theirs differ.
+//! Not `humantime`, `jiff` or `bytesize`: wording and rounding must match Docker's byte for byte, and theirs differ.
 
 /// Decimal units, as docker shows sizes.
 const DECIMAL_UNITS: [&str; 9] = ["B", "kB", "MB", "GB", "TB", "PB", "EB", "ZB", "YB"];
@@ -9,7 +9,7 @@ const BINARY_UNITS: [&str; 9] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB", 
 /// Docker's default number of significant digits in a size.
 const DIGITS: usize = 4;
 
-/// A time in words: `Less than a second`, `4 seconds`, `About a minute`, `3 weeks`.
+/// Formats a duration for humans: `Less than a second`, `4 seconds`, `About a minute`, `3 weeks`.
 pub fn duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds.saturating_add(1800) / 3600;
@@ -28,12 +28,12 @@ pub fn duration(seconds: i64) -> String {
     }
 }
 
-/// `187MB`, with so many significant digits: decimal units.
+/// Formats a size in decimal units with `digits` significant digits: `187MB`.
 pub fn size(bytes: f64, digits: usize) -> String {
     format_with_unit(bytes, 1000.0, digits, &DECIMAL_UNITS)
 }
 
-/// `7.715GiB`: binary units.
+/// Formats a size in binary units: `7.715GiB`.
 pub fn binary_size(bytes: f64) -> String {
     format_with_unit(bytes, 1024.0, DIGITS, &BINARY_UNITS)
 }
@@ -47,10 +47,10 @@ fn format_with_unit(mut bytes: f64, base: f64, digits: usize, units: &[&str]) ->
     format!("{}{}", format_significant_digits(bytes, digits), units.get(unit).copied().unwrap_or("B"))
 }
 
-/// C's `%.Ng` without exponents: at most so many significant digits, no trailing zeros.
+/// C's `%.Ng` without exponents: at most `digits` significant digits, no trailing zeros.
 fn format_significant_digits(value: f64, digits: usize) -> String {
-    let whole = (value.abs().max(1.0).log10().floor() as usize) + 1;
-    let text = format!("{value:.*}", digits.saturating_sub(whole));
+    let integer_digits = (value.abs().max(1.0).log10().floor() as usize) + 1;
+    let text = format!("{value:.*}", digits.saturating_sub(integer_digits));
     if !text.contains('.') {
         return text;
     }
@@ -98,8 +98,8 @@ pub fn ellipsis(text: &str, limit: usize) -> String {
     if text.chars().count() <= limit {
         return text.to_owned();
     }
-    let kept: String = text.chars().take(limit.saturating_sub(1)).collect();
-    format!("{kept}…")
+    let prefix: String = text.chars().take(limit.saturating_sub(1)).collect();
+    format!("{prefix}…")
 }
 
 #[cfg(test)]
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_durations() {
-        for (seconds, words) in [
+    fn human_readable_durations_match_docker() {
+        for (seconds, expected) in [
             (i64::MIN, "Less than a second"),
             (-5, "Less than a second"),
             (0, "Less than a second"),
@@ -134,12 +134,12 @@ mod tests {
             (86400 * 731, "2 years"),
             (i64::MAX, "292471208677 years"),
         ] {
-            assert_eq!(duration(seconds), words, "{seconds}");
+            assert_eq!(duration(seconds), expected, "{seconds}");
         }
     }
 
     #[test]
-    fn words_sizes() {
+    fn human_readable_sizes_match_docker() {
         assert_eq!(size(187_000_000.0, 3), "187MB");
         assert_eq!(size(1_146_369.0, 3), "1.15MB");
         assert_eq!(size(0.0, 3), "0B");
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_docker_reads() {
+    fn binary_size_parsing_matches_docker() {
         for (text, size) in
             [("6m", 6 << 20), ("1.5GiB", 3 << 29), ("100", 100), ("32 kb", 32768), ("0", 0), ("7B", 7), ("1t", 1 << 40)]
         {
@@ -165,12 +165,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn no_text_is_too_strange(text in ".{0,12}") {
+        fn binary_size_parser_never_panics(text in ".{0,12}") {
             parse_binary_size(&text).ok();
         }
 
         #[test]
-        fn whole_numbers_stay(number in 0_i64..1 << 40) {
+        fn size_without_suffix_parses_as_exact_byte_count(number in 0_i64..1 << 40) {
             prop_assert_eq!(parse_binary_size(&number.to_string()).unwrap(), number);
         }
     }

@@ -71,10 +71,10 @@ impl IdMap {
         self.outside(id).is_some()
     }
 
-    /// What an id is outside of the user namespace.
+    /// Maps an id to its value outside the user namespace.
     pub fn outside(&self, id: u32) -> Option<u32> {
         let range =
-            self.0.iter().find(|range| id.checked_sub(range.inside).is_some_and(|place| place < range.count))?;
+            self.0.iter().find(|range| id.checked_sub(range.inside).is_some_and(|offset| offset < range.count))?;
         range.outside.checked_add(id - range.inside)
     }
 
@@ -92,7 +92,7 @@ impl IdMap {
     }
 }
 
-/// Whether this process is in a user namespace, which has a part of the machine's ids.
+/// Whether this process is in a user namespace that maps only some of the host's ids.
 pub fn in_user_namespace() -> bool {
     IdMap::of_users().is_partial()
 }
@@ -102,23 +102,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_read_is_as_the_kernel_has_it() {
+    fn process_id_maps_match_proc_uid_map_and_gid_map() {
         let written = |map| IdMap::parse(&fs::read_to_string(map).unwrap_or_default());
         assert_eq!(IdMap::of_users(), written("/proc/self/uid_map"));
         assert_eq!(IdMap::of_groups(), written("/proc/self/gid_map"));
     }
 
     #[test]
-    fn an_ordinary_user_has_a_part_of_the_machines_ids() {
-        let machine = IdMap::parse("         0          0 4294967295\n");
-        assert!(!machine.is_partial() && !machine.is_single() && machine.contains(1_000_000));
+    fn rootless_id_map_is_partial_and_translates_to_host_ids() {
+        let host = IdMap::parse("         0          0 4294967295\n");
+        assert!(!host.is_partial() && !host.is_single() && host.contains(1_000_000));
         assert!(!IdMap::parse("").is_partial());
         let user = IdMap::parse("0 1001 1\n1 100000 65536\n");
         assert!(user.is_partial() && !user.is_single());
         assert_eq!([0, 1, 65_536, 65_537].map(|id| user.outside(id)), [Some(1001), Some(100_000), Some(165_535), None]);
         assert_eq!(user.last(), 65_536);
-        let alone = IdMap::parse("0 1001 1\n");
-        assert!(alone.is_partial() && alone.is_single() && !alone.contains(1));
-        assert_eq!(alone.last(), 0);
+        let single = IdMap::parse("0 1001 1\n");
+        assert!(single.is_partial() && single.is_single() && !single.contains(1));
+        assert_eq!(single.last(), 0);
     }
 }

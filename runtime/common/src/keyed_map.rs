@@ -28,27 +28,27 @@ pub type Difference<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
 pub struct KeyedSet<T: Keyed>(OrdMap<T::Key, Arc<T>>);
 
 impl<T: Keyed> KeyedSet<T> {
-    /// How many there are.
+    /// The number of items.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The one with this key.
+    /// The item with this key.
     pub fn get(&self, key: &T::Key) -> Option<&Arc<T>> {
         self.0.get(key)
     }
 
-    /// All of them.
+    /// Iterates over all items.
     pub fn iter(&self) -> <&Self as IntoIterator>::IntoIter {
         self.0.values()
     }
 
-    /// Those with these keys.
+    /// The items with keys in this range.
     pub fn range(&self, keys: impl RangeBounds<T::Key>) -> impl Iterator<Item = &Arc<T>> {
         self.0.range(keys).map(|(_, item)| item)
     }
@@ -73,29 +73,29 @@ impl<T: Keyed> KeyedSet<T> {
         self.0.insert(item.key(), item)
     }
 
-    /// Takes out the one with this key.
+    /// Removes the item with this key.
     pub fn remove(&mut self, key: &T::Key) -> Option<Arc<T>> {
         self.0.remove(key)
     }
 
     /// Keeps only the items that match the predicate.
-    pub fn retain(&mut self, mut stays: impl FnMut(&T) -> bool) {
-        for item in self.clone().iter().filter(|item| !stays(item)) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        for item in self.clone().iter().filter(|item| !keep(item)) {
             self.remove(&item.key());
         }
     }
 
-    /// Applies `change` to the items that match `is_meant`; their keys may change too.
-    pub fn change(&mut self, is_meant: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T))
+    /// Applies `change` to the items that match `predicate`; their keys may change too.
+    pub fn change(&mut self, predicate: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T))
     where
         T: Clone,
     {
-        let mut meant: Vec<T> = self.iter().filter(|item| is_meant(item)).map(|item| T::clone(item)).collect();
-        for item in &mut meant {
+        let mut selected: Vec<T> = self.iter().filter(|item| predicate(item)).map(|item| T::clone(item)).collect();
+        for item in &mut selected {
             self.remove(&item.key());
             change(item);
         }
-        self.extend(meant);
+        self.extend(selected);
     }
 }
 
@@ -175,7 +175,7 @@ mod tests {
 
     thread_local!(static COMPARED: Cell<usize> = const { Cell::new(0) });
 
-    /// A key that counts how often it is looked at.
+    /// A key that counts how often it is compared.
     #[derive(Debug, Clone, PartialEq, Eq)]
     struct Counted(u32);
 
@@ -208,9 +208,9 @@ mod tests {
     }
 
     proptest! {
-        /// What is skipped as shared is never looked at again: a difference that is missed would stay missed.
+        /// Parts skipped as shared are never compared again, so a missed difference would stay missed.
         #[test]
-        fn every_difference_is_found(
+        fn keyed_set_diff_finds_every_difference(
             count in 0_u32..1500,
             changes in prop::collection::vec((0_u32..3000, 1_u32..40, prop::option::of(0_u8..2)), 0..8),
         ) {
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn one_difference_among_many_is_found_by_a_look_at_few() {
+    fn keyed_set_diff_of_single_change_compares_few_keys() {
         let before = even(100_000);
         let mut after = before.clone();
         after.insert(Item(77_777, 1));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_changed_is_found_under_its_new_key() {
+    fn changed_keyed_set_item_is_stored_under_its_new_key() {
         let mut set = even(3);
         set.change(|item| item.0 > 0, |item| item.0 += 2);
         set.retain(|item| item.0 > 0);

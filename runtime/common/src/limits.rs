@@ -4,7 +4,7 @@
 
 use std::fs;
 
-/// Least memory that a container can be limited to, bytes.
+/// The minimum memory limit of a container, in bytes.
 pub const MEMORY_BYTES_MIN: i64 = 6 << 20;
 /// One CPU, in nano-CPUs.
 pub const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
@@ -12,7 +12,7 @@ pub const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 pub const NANO_CPUS_MIN: i64 = NANO_CPUS_PER_CPU / 100;
 /// The largest CPU count that is parsed, in nano-CPUs: a million CPUs.
 const NANO_CPUS_MAX: f64 = 1e15;
-/// Highest number of a processor or memory node (CONFIG_NR_CPUS of the largest kernels).
+/// The highest CPU or memory node number (`CONFIG_NR_CPUS` of the largest kernels).
 const SET_NUMBER_MAX: u32 = 8192;
 
 /// An invalid resource limit.
@@ -24,7 +24,7 @@ pub enum LimitError {
     /// Too little memory is reserved.
     #[error("Minimum memory reservation allowed is 6MB")]
     ReservationTooSmall,
-    /// More is reserved than allowed.
+    /// The memory reservation exceeds the limit.
     #[error("Minimum memory limit can not be less than memory reservation limit, see usage")]
     ReservationAboveLimit,
     /// Memory and swap together are limited, but memory is not.
@@ -53,7 +53,7 @@ pub enum LimitError {
     InvalidSet {
         /// The text.
         value: String,
-        /// What it is for, as docker calls it: `cpuset cpus`.
+        /// The option's name in Docker's messages: `cpuset cpus`.
         flag: &'static str,
     },
     /// The host lacks the requested CPUs or memory nodes.
@@ -68,7 +68,7 @@ pub enum LimitError {
     },
 }
 
-/// Refuses a memory limit under docker's minimum. Bytes.
+/// Rejects a memory limit (in bytes) below Docker's minimum.
 ///
 /// # Errors
 /// [`LimitError::MemoryTooSmall`].
@@ -79,7 +79,7 @@ pub fn check_memory(memory: Option<i64>) -> Result<(), LimitError> {
     }
 }
 
-/// Refuses a reservation under docker's minimum, and one above the limit. Bytes.
+/// Rejects a reservation (in bytes) below Docker's minimum or above the limit.
 ///
 /// # Errors
 /// [`LimitError::ReservationTooSmall`], [`LimitError::ReservationAboveLimit`].
@@ -125,7 +125,7 @@ pub fn parse_cpus(text: &str) -> Result<i64, LimitError> {
         return Err(not_a_number());
     }
     let nanos = cpus * NANO_CPUS_PER_CPU as f64;
-    // What is next to nothing would round to no limit.
+    // A tiny value would round to 0, which means no limit.
     if (nanos - nanos.round()).abs() > 1e-3 || (nanos != 0.0 && nanos.round() == 0.0) {
         return Err(LimitError::TooPrecise);
     }
@@ -141,8 +141,8 @@ pub fn parse_cpus(text: &str) -> Result<i64, LimitError> {
 /// [`LimitError::CpusOutOfRange`].
 pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitError> {
     let nano_cpus = nano_cpus.unwrap_or(0);
-    let there = i64::try_from(available).unwrap_or(i64::MAX).saturating_mul(NANO_CPUS_PER_CPU);
-    match nano_cpus == 0 || (NANO_CPUS_MIN..=there).contains(&nano_cpus) {
+    let maximum = i64::try_from(available).unwrap_or(i64::MAX).saturating_mul(NANO_CPUS_PER_CPU);
+    match nano_cpus == 0 || (NANO_CPUS_MIN..=maximum).contains(&nano_cpus) {
         true => Ok(()),
         false => Err(LimitError::CpusOutOfRange(available)),
     }
@@ -152,32 +152,38 @@ pub fn check_cpus(nano_cpus: Option<i64>, available: usize) -> Result<(), LimitE
 ///
 /// # Errors
 /// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
-pub fn check_cpuset_cpus(wanted: Option<&str>, available: &str) -> Result<(), LimitError> {
-    check_cpuset_list(wanted, available, "CPUs", "cpuset cpus")
+pub fn check_cpuset_cpus(requested: Option<&str>, available: &str) -> Result<(), LimitError> {
+    check_cpuset_list(requested, available, "CPUs", "cpuset cpus")
 }
 
 /// Rejects memory nodes that are not in `available`, a list as returned by [`online`]; an empty list means unknown.
 ///
 /// # Errors
 /// [`LimitError::InvalidSet`], [`LimitError::SetUnavailable`].
-pub fn check_cpuset_mems(wanted: Option<&str>, available: &str) -> Result<(), LimitError> {
-    check_cpuset_list(wanted, available, "memory nodes", "cpuset mems")
+pub fn check_cpuset_mems(requested: Option<&str>, available: &str) -> Result<(), LimitError> {
+    check_cpuset_list(requested, available, "memory nodes", "cpuset mems")
 }
 
 fn check_cpuset_list(
-    wanted: Option<&str>,
+    requested: Option<&str>,
     available: &str,
-    what: &'static str,
+    resource: &'static str,
     flag: &'static str,
 ) -> Result<(), LimitError> {
-    let Some(wanted) = wanted.filter(|wanted| !wanted.is_empty()) else { return Ok(()) };
-    let invalid = || LimitError::InvalidSet { value: wanted.to_owned(), flag };
-    let ranges = parse_set(wanted).ok_or_else(invalid)?;
-    let Some(there) = parse_set(available).filter(|there| !there.is_empty()) else { return Ok(()) };
-    let is_there = |number: u32| there.iter().any(|(first, last)| (*first..=*last).contains(&number));
-    match ranges.iter().all(|(first, last)| (*first..=*last).all(is_there)) {
+    let Some(requested) = requested.filter(|requested| !requested.is_empty()) else { return Ok(()) };
+    let invalid = || LimitError::InvalidSet { value: requested.to_owned(), flag };
+    let ranges = parse_set(requested).ok_or_else(invalid)?;
+    let Some(available_ranges) = parse_set(available).filter(|available_ranges| !available_ranges.is_empty()) else {
+        return Ok(());
+    };
+    let is_available = |number: u32| available_ranges.iter().any(|(first, last)| (*first..=*last).contains(&number));
+    match ranges.iter().all(|(first, last)| (*first..=*last).all(is_available)) {
         true => Ok(()),
-        false => Err(LimitError::SetUnavailable { what, wanted: wanted.to_owned(), available: available.to_owned() }),
+        false => Err(LimitError::SetUnavailable {
+            what: resource,
+            wanted: requested.to_owned(),
+            available: available.to_owned(),
+        }),
     }
 }
 
@@ -205,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_little_memory_is_refused() {
+    fn memory_limit_below_6mb_is_rejected() {
         assert_eq!(check_memory(Some(5 << 20)).unwrap_err().to_string(), "Minimum memory limit allowed is 6MB");
         assert!(check_memory(Some(-1)).is_err());
         for good in [Some(6 << 20), Some(0), None] {
@@ -214,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reservation_above_the_limit_is_refused() {
+    fn memory_reservation_above_the_limit_is_rejected() {
         let error = check_reservation(Some(100 << 20), Some(500 << 20)).unwrap_err();
         assert_eq!(error.to_string(), "Minimum memory limit can not be less than memory reservation limit, see usage");
         assert_eq!(check_reservation(None, Some(1 << 20)), Err(LimitError::ReservationTooSmall));
@@ -224,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn swap_includes_memory() {
+    fn memory_swap_limit_requires_and_must_cover_memory_limit() {
         assert_eq!(check_swap(None, Some(7 << 20)), Err(LimitError::SwapWithoutMemory));
         assert_eq!(check_swap(Some(8 << 20), Some(7 << 20)), Err(LimitError::SwapBelowMemory));
         for (memory, swap) in
@@ -235,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn processors_that_are_not_there_are_refused() {
+    fn cpuset_with_unavailable_cpus_or_memory_nodes_is_rejected() {
         let error = check_cpuset_cpus(Some("77"), "0-1").unwrap_err();
         assert_eq!(error.to_string(), "Requested CPUs are not available - requested 77, available: 0-1");
         let error = check_cpuset_mems(Some("1"), "0").unwrap_err();
@@ -255,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_processors_are_read() {
+    fn cpus_option_is_parsed_and_range_checked() {
         assert_eq!(parse_cpus("1.5").unwrap(), 1_500_000_000);
         assert_eq!(parse_cpus("abc").unwrap_err().to_string(), "failed to parse abc as a rational number");
         assert_eq!(parse_cpus("0.0000000001"), Err(LimitError::TooPrecise));
@@ -274,7 +280,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn no_text_is_too_strange(text in ".{0,12}") {
+        fn cpus_and_cpuset_parsers_never_panic(text in ".{0,12}") {
             parse_cpus(&text).ok();
             check_cpuset_cpus(Some(&text), "0-1").ok();
         }

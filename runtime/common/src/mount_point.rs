@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_stay_below_the_root() {
+    fn mount_targets_are_normalized_below_the_root() {
         assert_eq!(target("/a//b/./../c/").as_deref(), Some("/a/c"));
         assert_eq!(target("/../../etc").as_deref(), Some("/etc"));
         for none in ["/..", "/", "//", "relative", "", "./a"] {
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_has_many_spellings() {
+    fn duplicate_mount_targets_are_detected_after_normalization() {
         assert!(same_place("/data", "/data/"));
         assert!(same_place("/data", "//x/../data/."));
         assert!(!same_place("/data", "/data/x"));

@@ -11,12 +11,12 @@ const OBJECT_NAME_LENGTH_MAX: usize = 255;
 const BLOB_NAME_LENGTH_MAX: usize = 64;
 /// Longest label of a DNS name (RFC 1035, section 2.3.4).
 const SWARM_NAME_LENGTH_MAX: usize = 63;
-/// Digits of a whole id.
+/// The number of digits in a full ID.
 const ID_LENGTH: usize = 64;
 /// The number of digits in a short ID.
 const SHORT_ID_LENGTH: usize = 12;
 
-/// Whether a text is of docker's restricted characters: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
+/// Whether a text uses only Docker's restricted characters: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
 pub fn is_restricted(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
@@ -56,7 +56,7 @@ pub enum SwarmNameError {
     /// The name has invalid characters.
     #[error("invalid name {0:?}: name must be valid as a DNS name component")]
     Invalid(String),
-    /// It is longer than a component of a DNS name.
+    /// The name is longer than a DNS label.
     #[error("name must be 63 characters or fewer")]
     TooLong,
 }
@@ -96,9 +96,9 @@ pub fn check_blob_name(name: &str) -> Result<(), BlobNameError> {
 
 /// Whether a text names a device of the Container Device Interface: `vendor.com/class=name`.
 pub fn is_cdi_device(text: &str) -> bool {
-    let is_of = |text: &str, more: &[char]| {
+    let is_valid_part = |text: &str, extra: &[char]| {
         text.ends_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.') || more.contains(&c))
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.') || extra.contains(&c))
     };
     let begins = |text: &str| text.starts_with(|c: char| c.is_ascii_alphabetic());
     let Some(((vendor, class), name)) =
@@ -106,8 +106,8 @@ pub fn is_cdi_device(text: &str) -> bool {
     else {
         return false;
     };
-    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && is_of(name, &[':']);
-    [vendor, class].into_iter().all(|part| begins(part) && is_of(part, &[])) && is_name
+    let is_name = name.starts_with(|c: char| c.is_ascii_alphanumeric()) && is_valid_part(name, &[':']);
+    [vendor, class].into_iter().all(|part| begins(part) && is_valid_part(part, &[])) && is_name
 }
 
 /// A random id of 64 hexadecimal digits.
@@ -128,7 +128,7 @@ pub fn short_id(id: &str) -> &str {
     id.get(..SHORT_ID_LENGTH).unwrap_or(id)
 }
 
-/// Whether a text is a whole id: 64 hexadecimal digits in lower case.
+/// Whether a text is a full ID: 64 lower-case hexadecimal digits.
 pub fn is_id(text: &str) -> bool {
     text.len() == ID_LENGTH && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
@@ -139,12 +139,12 @@ pub fn capability(name: &str) -> String {
     if upper == "ALL" || upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") }
 }
 
-/// Each of them as [`capability`] names it.
+/// Normalises each name with [`capability`].
 pub fn capabilities(names: &[String]) -> Vec<String> {
     names.iter().map(|name| capability(name)).collect()
 }
 
-/// The order of names in docker's lists, where numbers count: `node2` comes before `node10`.
+/// Natural sort order, as in Docker's lists: `node2` comes before `node10`.
 pub fn natural_order(a: &str, b: &str) -> Ordering {
     natural_sort_keys(a).cmp(natural_sort_keys(b)).then_with(|| a.cmp(b))
 }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_objects() {
+    fn container_and_volume_names_follow_docker_rules() {
         for good in ["web", "a1", "0.x", "A_b-c.d"] {
             assert!(is_restricted(good) && is_object_name(good), "{good}");
         }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_a_swarm_are_components_of_dns_names() {
+    fn swarm_object_names_must_be_dns_labels() {
         for good in ["web", "a", "a-b_c", "1x"] {
             assert_eq!(check_swarm_name(good), Ok(()), "{good}");
         }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_secrets_and_configs_have_no_way_out_of_a_directory() {
+    fn secret_and_config_names_cannot_traverse_directories() {
         for good in ["a", "db.password", "a..b", "A-1_b"] {
             assert_eq!(check_blob_name(good), Ok(()), "{good}");
         }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_have_a_vendor_a_class_and_a_name() {
+    fn cdi_device_names_need_vendor_class_and_name() {
         for good in ["nvidia.com/gpu=0", "a/b=c", "x.y/a.b_c-d=GPU-1:2.3"] {
             assert!(is_cdi_device(good), "{good}");
         }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_64_digits_and_differ() {
+    fn random_ids_are_64_hex_digits_and_distinct() {
         let (a, b) = (random_id(), random_id());
         assert!(is_id(&a) && is_id(&b));
         assert_ne!(a, b);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_names_count() {
+    fn natural_order_compares_numbers_in_names_by_value() {
         let names = ["", "9", "a", "a0", "a02", "a2", "a2b", "a10", "a99999999999999999999999", "a-1", "ab", "b"];
         assert!(names.is_sorted_by(|a, b| natural_order(a, b).is_lt() && natural_order(b, a).is_gt()));
     }

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::thread;
 
-/// Runs `work` on each item, up to `most` in parallel, and passes the results to `done` in item order, each as early as
+/// Runs `work` on each item, up to `max_threads` in parallel, and passes the results to `done` in item order, each as early as
 /// possible.
-pub fn each<T: Sync, R: Send>(items: &[T], most: usize, work: impl Fn(&T) -> R + Sync, mut done: impl FnMut(R)) {
-    let threads = most.min(items.len());
+pub fn each<T: Sync, R: Send>(items: &[T], max_threads: usize, work: impl Fn(&T) -> R + Sync, mut done: impl FnMut(R)) {
+    let threads = max_threads.min(items.len());
     if threads < 2 {
         return items.iter().map(work).for_each(done);
     }
@@ -22,24 +22,24 @@ pub fn each<T: Sync, R: Send>(items: &[T], most: usize, work: impl Fn(&T) -> R +
         }
     };
     thread::scope(|scope| {
-        for begun in 0..threads {
-            let own = sender.clone();
+        for spawned in 0..threads {
+            let thread_sender = sender.clone();
             let thread = thread::Builder::new().name("at-once".to_owned());
-            if thread.spawn_scoped(scope, move || go_on(&own)).is_err() {
+            if thread.spawn_scoped(scope, move || go_on(&thread_sender)).is_err() {
                 // No more threads can be spawned: the existing ones do all the work, or this one does.
-                if begun == 0 {
+                if spawned == 0 {
                     go_on(&sender);
                 }
                 break;
             }
         }
         drop(sender);
-        let (mut early, mut wanted) = (BTreeMap::new(), 0);
+        let (mut early, mut next_index) = (BTreeMap::new(), 0);
         for (number, result) in results {
             early.insert(number, result);
-            while let Some(result) = early.remove(&wanted) {
+            while let Some(result) = early.remove(&next_index) {
                 done(result);
-                wanted += 1;
+                next_index += 1;
             }
         }
     });
@@ -52,14 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_come_in_order_of_what_is_done_at_once() {
-        for most in [0, 1, 2, 7, 100] {
+    fn parallel_each_runs_concurrently_and_returns_results_in_order() {
+        for max_threads in [0, 1, 2, 7, 100] {
             let mut squares = Vec::new();
-            each(&(0..50).collect::<Vec<u32>>(), most, |number| number * number, |square| squares.push(square));
+            each(&(0..50).collect::<Vec<u32>>(), max_threads, |number| number * number, |square| squares.push(square));
             assert_eq!(squares, (0..50).map(|number| number * number).collect::<Vec<u32>>());
         }
         each(&[(); 0], 5, |()| (), |()| unreachable!("there is nothing to do"));
-        // Nobody would get past it alone.
+        // The barrier opens only if all five items run concurrently.
         let barrier = Barrier::new(5);
         each(&[(); 5], 5, |()| barrier.wait(), drop);
     }

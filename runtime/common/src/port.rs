@@ -79,7 +79,7 @@ pub fn split_protocol(text: &str) -> (&str, &str) {
     }
 }
 
-/// First and last port and their protocol, of `80`, `80/udp` or `8000-8010/tcp`; 0 is no port.
+/// Parses `80`, `80/udp` or `8000-8010/tcp` into first port, last port and protocol; port 0 is invalid.
 pub fn parse_exposed(text: &str) -> Option<(u16, u16, PortProtocol)> {
     let (ports, protocol) = split_protocol(text);
     let (first, last) = parse_range(ports).filter(|(first, _)| *first > 0)?;
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exposed_ports_are_read() {
+    fn exposed_port_ranges_and_protocols_are_parsed() {
         use PortProtocol::{Sctp, Tcp, Udp};
         for (text, expected) in [
             ("80", (80, 80, Tcp)),
@@ -113,13 +113,13 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn no_text_is_too_strange(text in ".{0,12}") {
+        fn exposed_port_parser_never_panics(text in ".{0,12}") {
             parse_exposed(&text);
         }
     }
 
     #[test]
-    fn names_read_back() {
+    fn port_protocol_names_round_trip() {
         for protocol in PortProtocol::ALL {
             assert_eq!(protocol.to_string().parse(), Ok(protocol));
             assert_eq!(protocol.name().to_uppercase().parse(), Ok(protocol));

@@ -5,17 +5,17 @@ use std::io::Read;
 use std::ops::Range;
 use std::sync::OnceLock;
 
-/// Clock ticks in a second: the same on every architecture, as Linux shows them to programs (USER_HZ).
+/// Clock ticks per second as Linux reports them to user space (`USER_HZ`): the same on every architecture.
 pub const TICKS_PER_SECOND: u64 = 100;
 
-/// What a process has mapped into its memory: a line of proc_pid_maps(5).
+/// A memory mapping of a process: a line of proc_pid_maps(5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapping<'a> {
-    /// Its addresses.
+    /// The address range.
     pub range: Range<usize>,
-    /// As `r-xp`.
+    /// The permissions, such as `r-xp`.
     pub permissions: &'a str,
-    /// Where in its file it begins, in octets.
+    /// The offset in the file, in bytes.
     pub offset: u64,
     /// The file, or a name in brackets; empty for plain memory.
     pub path: &'a str,
@@ -24,14 +24,14 @@ pub struct Mapping<'a> {
 impl<'a> Mapping<'a> {
     /// Reads "start-end permissions offset device inode path".
     pub fn parse(line: &'a str) -> Option<Self> {
-        let mut words = line.split_ascii_whitespace();
-        let (start, end) = words.next()?.split_once('-')?;
+        let mut fields = line.split_ascii_whitespace();
+        let (start, end) = fields.next()?.split_once('-')?;
         let address = |text| usize::from_str_radix(text, 16).ok();
         Some(Self {
             range: address(start)?..address(end)?,
-            permissions: words.next()?,
-            offset: u64::from_str_radix(words.next()?, 16).ok()?,
-            path: words.nth(2).unwrap_or_default(),
+            permissions: fields.next()?,
+            offset: u64::from_str_radix(fields.next()?, 16).ok()?,
+            path: fields.nth(2).unwrap_or_default(),
         })
     }
 }
@@ -45,31 +45,31 @@ pub struct ProcessStat {
     pub parent: i32,
     /// Device number of the controlling terminal; 0 for none.
     pub terminal: u32,
-    /// Time on the processor in user mode, clock ticks.
+    /// CPU time in user mode, in clock ticks.
     pub user_ticks: u64,
-    /// Time on the processor in the kernel, clock ticks.
+    /// CPU time in kernel mode, in clock ticks.
     pub system_ticks: u64,
     /// The start time, in clock ticks since boot: with the PID it identifies a process uniquely.
     pub start_ticks: u64,
 }
 
 impl ProcessStat {
-    /// A process as it is now; `None` when it is not there.
+    /// Reads the current status of a process; `None` if it does not exist.
     pub fn of(pid: i32) -> Option<Self> {
-        // Read at one go: what counts is at the beginning. The name may be any octets.
+        // One read is enough: the needed fields come first. The process name may contain any bytes.
         let mut text = [0; 1024];
         let length = File::open(format!("/proc/{pid}/stat")).ok()?.read(&mut text).ok()?;
         Self::parse(&String::from_utf8_lossy(&text[..length]))
     }
 
-    /// It has ended, and only waits to be reaped.
+    /// Whether the process has exited and only waits to be reaped.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x')
     }
 
     /// Parses the `stat` file of a process or a thread.
     pub fn parse(text: &str) -> Option<Self> {
-        // The name may hold spaces and parentheses: what counts comes after the last one.
+        // The name may contain spaces and parentheses, so the fields start after the last `)`.
         let (_, rest) = text.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
         // The first field here is the third of proc(5).
@@ -91,7 +91,7 @@ pub fn start_ticks(pid: i32) -> Option<u64> {
     ProcessStat::of(pid).filter(|stat| !stat.has_ended()).map(|stat| stat.start_ticks)
 }
 
-/// Bytes of memory that this machine has; 0 where the kernel does not tell.
+/// The host's total memory in bytes; 0 if the kernel does not report it.
 pub fn memory_total_bytes() -> u64 {
     parse_memory_total(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
 }
@@ -113,10 +113,10 @@ pub fn busy_quarters() -> u32 {
     parse_load_quarters(&fs::read_to_string("/proc/loadavg").unwrap_or_default(), processor_count())
 }
 
-fn parse_load_quarters(text: &str, processors: usize) -> u32 {
-    // It has two digits after the point.
+fn parse_load_quarters(text: &str, cpus: usize) -> u32 {
+    // The load average has two decimal places.
     let hundredths = text.split_ascii_whitespace().next().and_then(|load| load.replace('.', "").parse::<usize>().ok());
-    u32::try_from(hundredths.unwrap_or(0) / (25 * processors)).unwrap_or(u32::MAX)
+    u32::try_from(hundredths.unwrap_or(0) / (25 * cpus)).unwrap_or(u32::MAX)
 }
 
 /// The host's total CPU time, busy or idle, summed over all CPUs, in nanoseconds.
@@ -126,12 +126,12 @@ pub fn processor_nanoseconds() -> u64 {
 
 fn parse_cpu_time(text: &str) -> u64 {
     let counters = text.lines().find_map(|line| line.strip_prefix("cpu ")).unwrap_or_default();
-    // Those of virtual machines are part of the ones before.
+    // Guest times are already included in the earlier counters.
     let ticks = counters.split_ascii_whitespace().take(7).filter_map(|ticks| ticks.parse::<u64>().ok());
     ticks.sum::<u64>().saturating_mul(1_000_000_000 / TICKS_PER_SECOND)
 }
 
-/// When this machine was started, seconds since 1970; 0 where the kernel does not tell.
+/// The host's boot time in seconds since 1970; 0 if the kernel does not report it.
 pub fn boot_seconds() -> i64 {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("btime "));
@@ -141,8 +141,8 @@ pub fn boot_seconds() -> i64 {
 /// The boot ID; empty if unavailable.
 pub fn boot_id() -> String {
     static KNOWN: OnceLock<String> = OnceLock::new();
-    if let Some(known) = KNOWN.get() {
-        return known.clone();
+    if let Some(cached) = KNOWN.get() {
+        return cached.clone();
     }
     match fs::read_to_string("/proc/sys/kernel/random/boot_id") {
         Ok(text) => KNOWN.get_or_init(|| text.trim().to_owned()).clone(),
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_parentheses_does_not_confuse() {
+    fn proc_stat_parses_process_name_with_parentheses() {
         let text = "7 (a) b (c)) Z 1 7 7 -34816 -1 4228356 0 0 0 0 31 32 0 0 20 0 1 0 12345 0 0\n";
         let stat = ProcessStat::parse(text).unwrap();
         assert!(stat.has_ended());
@@ -173,15 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_there_and_no_process_is_not() {
-        let own = ProcessStat::of(std::process::id().cast_signed()).unwrap();
-        assert!(!own.has_ended() && own.start_ticks > 0);
-        assert_eq!(start_ticks(std::process::id().cast_signed()), Some(own.start_ticks));
+    fn proc_stat_finds_current_process_but_not_pid_0() {
+        let current = ProcessStat::of(std::process::id().cast_signed()).unwrap();
+        assert!(!current.has_ended() && current.start_ticks > 0);
+        assert_eq!(start_ticks(std::process::id().cast_signed()), Some(current.start_ticks));
         assert_eq!(ProcessStat::of(0), None);
     }
 
     #[test]
-    fn a_process_is_there_whatever_it_is_called() {
+    fn proc_stat_handles_non_utf8_process_name() {
         let directory = tempfile::tempdir().unwrap();
         let program = directory.path().join(OsStr::from_bytes(b"\xff"));
         symlink("/bin/sleep", &program).unwrap();
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     #[allow(clippy::zombie_processes, reason = "the remains are what is looked at")]
-    fn remains_have_no_start() {
+    fn zombie_process_has_no_start_time() {
         let mut child = Command::new("true").spawn().unwrap();
         let pid = child.id().cast_signed();
         while !ProcessStat::of(pid).unwrap().has_ended() {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_is_told() {
+    fn host_memory_cpu_load_and_boot_info_are_read_from_procfs() {
         assert_eq!(parse_memory_total("MemFree: 1 kB\nMemTotal:       16384 kB\n"), 16 << 20);
         assert_eq!(parse_memory_total(""), 0);
         assert!(memory_total_bytes() > 0);

@@ -8,12 +8,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
 /// Port of DNS.
 const DNS_PORT: u16 = 53;
-/// No more servers than this are asked (MAXNS).
+/// The maximum number of servers queried (`MAXNS`).
 pub const SERVERS_MAX: usize = 3;
-/// Most dots that `ndots` can ask for.
+/// The maximum value of `ndots`.
 const DOTS_MAX: usize = 15;
 
-/// What a resolv.conf(5) says.
+/// A parsed resolv.conf(5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
     /// All name servers, in order.
@@ -40,12 +40,12 @@ impl ResolvConf {
     pub fn parse(text: &str) -> Self {
         let mut configuration = Self { servers: Vec::new(), search: Vec::new(), options: Vec::new(), dots_min: 1 };
         for line in text.lines() {
-            let mut words = line.split_ascii_whitespace().take_while(|word| !word.starts_with(['#', ';']));
-            match words.next() {
-                Some("nameserver") => configuration.servers.extend(words.next().and_then(NameServer::parse)),
-                Some("search") => configuration.search = words.map(str::to_owned).collect(),
-                Some("domain") => configuration.search = words.take(1).map(str::to_owned).collect(),
-                Some("options") => configuration.options.extend(words.map(str::to_owned)),
+            let mut tokens = line.split_ascii_whitespace().take_while(|token| !token.starts_with(['#', ';']));
+            match tokens.next() {
+                Some("nameserver") => configuration.servers.extend(tokens.next().and_then(NameServer::parse)),
+                Some("search") => configuration.search = tokens.map(str::to_owned).collect(),
+                Some("domain") => configuration.search = tokens.take(1).map(str::to_owned).collect(),
+                Some("options") => configuration.options.extend(tokens.map(str::to_owned)),
                 _ => {}
             }
         }
@@ -56,8 +56,8 @@ impl ResolvConf {
 
     /// The servers to query, in order: at most [`SERVERS_MAX`], or localhost if none is configured.
     pub fn socket_addresses(&self) -> Vec<SocketAddr> {
-        let known = self.servers.iter().filter_map(NameServer::socket_address).take(SERVERS_MAX);
-        let addresses: Vec<SocketAddr> = known.collect();
+        let usable = self.servers.iter().filter_map(NameServer::socket_address).take(SERVERS_MAX);
+        let addresses: Vec<SocketAddr> = usable.collect();
         match self.servers.is_empty() {
             true => vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()],
             false => addresses,
@@ -69,11 +69,11 @@ impl ResolvConf {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let within = |domain: &String| match domain.trim_matches('.') {
+        let qualify = |domain: &String| match domain.trim_matches('.') {
             "" => format!("{name}."),
             domain => format!("{name}.{domain}."),
         };
-        let mut names: Vec<String> = self.search.iter().map(within).collect();
+        let mut names: Vec<String> = self.search.iter().map(qualify).collect();
         let dots = name.bytes().filter(|byte| *byte == b'.').count();
         let position = if dots >= self.dots_min { 0 } else { names.len() };
         names.insert(position, format!("{name}."));
@@ -83,10 +83,10 @@ impl ResolvConf {
 }
 
 impl NameServer {
-    fn parse(word: &str) -> Option<Self> {
-        let (address, scope) = match word.split_once('%') {
+    fn parse(token: &str) -> Option<Self> {
+        let (address, scope) = match token.split_once('%') {
             Some((address, scope)) => (address, Some(scope)),
-            None => (word, None),
+            None => (token, None),
         };
         let address = address.parse().ok()?;
         let scope = scope.filter(|scope| !scope.is_empty()).map(str::to_owned);
@@ -95,7 +95,7 @@ impl NameServer {
 
     /// The server's socket address; `None` if its interface does not exist on this host.
     ///
-    /// The link is looked for in this thread's network namespace.
+    /// The server's socket address. A scope is resolved in this thread's network namespace.
     pub fn socket_address(&self) -> Option<SocketAddr> {
         match (self.address, &self.scope) {
             (IpAddr::V6(address), Some(scope)) => {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read_as_the_manual_says() {
+    fn resolv_conf_is_parsed_as_its_man_page_specifies() {
         let parsed = ResolvConf::parse(
             "# c\n; c\nnameserver 10.0.0.1 # the first\nnameserver\nnameserver x\n nameserver fd00::1\nsearch a.b c.\n\
              domain d e\nsearch f g\noptions ndots:2 rotate\noptions edns0\nsortlist 1.2.3.4\nnameserver\t10.0.0.3\n\
@@ -143,24 +143,24 @@ mod tests {
     }
 
     #[test]
-    fn without_servers_this_machine_is_asked() {
+    fn resolv_conf_without_nameservers_defaults_to_localhost() {
         assert_eq!(shown(&ResolvConf::parse("").socket_addresses()), ["127.0.0.1:53"]);
     }
 
     #[test]
-    fn a_scope_leads_to_its_link() {
+    fn nameserver_ipv6_scope_resolves_to_link_index() {
         let parsed =
             ResolvConf::parse("nameserver fe80::1%lo\nnameserver fe80::2%7\nnameserver fe80::3%no-such-link\n");
         let texts: Vec<String> = parsed.servers.iter().map(ToString::to_string).collect();
         assert_eq!(texts, ["fe80::1%lo", "fe80::2%7", "fe80::3%no-such-link"]);
         // The loopback is the first link of every network namespace.
         assert_eq!(shown(&parsed.socket_addresses()), ["[fe80::1%1]:53", "[fe80::2%7]:53"]);
-        // Not this machine in place of a server that was named but cannot be reached.
+        // Do not fall back to localhost when a server is configured but unreachable.
         assert!(ResolvConf::parse("nameserver fe80::3%no-such-link").socket_addresses().is_empty());
     }
 
     #[test]
-    fn names_are_tried_in_the_resolvers_order() {
+    fn search_domain_order_follows_ndots() {
         let parsed = ResolvConf::parse("search a.b c.\noptions ndots:2");
         assert_eq!(parsed.candidates("x.y"), ["x.y.a.b.", "x.y.c.", "x.y."]);
         assert_eq!(parsed.candidates("x.y.z"), ["x.y.z.", "x.y.z.a.b.", "x.y.z.c."]);

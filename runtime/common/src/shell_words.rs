@@ -15,7 +15,7 @@ pub fn split(text: &str) -> Result<Vec<String>, String> {
                 word.get_or_insert_default();
             }
             (None | Some('"'), '\\') => match characters.next() {
-                // Within quotes it is only for what is special there.
+                // Inside double quotes, a backslash escapes only the characters that are special there.
                 Some(next) if quote.is_some() && !matches!(next, '"' | '\\' | '$' | '`') => {
                     word.get_or_insert_default().extend(['\\', next]);
                 }
@@ -39,14 +39,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_as_a_shell_has_them() {
-        for (text, words) in [
+    fn command_line_is_split_by_shell_quoting_rules() {
+        for (text, expected) in [
             ("nc -ll -p 3306", vec!["nc", "-ll", "-p", "3306"]),
             ("sh -c 'a b; c'", vec!["sh", "-c", "a b; c"]),
             (r#"echo "a \" b" c\ d '' "\n""#, vec!["echo", "a \" b", "c d", "", "\\n"]),
             ("  ", vec![]),
         ] {
-            assert_eq!(split(text).unwrap(), words, "{text}");
+            assert_eq!(split(text).unwrap(), expected, "{text}");
         }
         assert!(split("sh -c 'a").is_err() && split("a \\").is_err());
     }

@@ -1,4 +1,4 @@
-//! Signals by name or number, as docker reads them.
+//! Parses signals by name or number, as Docker does.
 
 /// First and last real-time signal, as glibc and docker count them: the first two of the kernel's are glibc's own.
 const REAL_TIME: (i32, i32) = (34, 64);
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_numbers() {
+    fn signals_are_parsed_by_name_or_number() {
         for (text, number) in
             [("KILL", 9), ("sigterm", 15), ("9", 9), ("RTMIN+3", 37), ("SIGRTMAX", 64), ("cld", 17), ("RTMAX-1", 63)]
         {

@@ -29,7 +29,7 @@ struct Socket {
     /// Whether the address is in 127.0.0.0/8 or is ::1.
     on_loopback: bool,
     state: u8,
-    /// Octets that were written and are not acknowledged; the end of the stream counts as one.
+    /// Bytes written but not yet acknowledged; a FIN counts as one.
     unsent: u32,
 }
 
@@ -49,7 +49,7 @@ fn parse_socket_line(line: &str) -> Option<Socket> {
     let (address, port) = fields.next()?.split_once(':')?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
     let unsent = u32::from_str_radix(fields.next()?.split_once(':')?.0, 16).ok()?;
-    // Addresses are written as numbers of this machine's octet order, in words.
+    // Addresses are printed as 32-bit words in host byte order.
     let on_loopback = match address.len() {
         8 => u32::from_str_radix(address, 16).ok()?.to_ne_bytes()[0] == 127,
         _ => {
@@ -95,10 +95,10 @@ fn parse_tcp_passive_opens(counters: &str) -> Option<u64> {
 /// The number of inbound connections in this process's network namespace, excluding loopback ones.
 pub fn inbound_connection_count(pid: i32) -> usize {
     let read = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
-    let sctp =
-        [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)].map(|(name, of)| parse_sctp_table(&read(name), of));
+    let sctp = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)]
+        .map(|(name, state)| parse_sctp_table(&read(name), state));
     let associations = count_inbound_connections(&sctp.concat());
-    // For its list the kernel goes through one table for all namespaces, ten milliseconds where that is empty.
+    // Avoid listing TCP sockets: the kernel scans one table for all namespaces, which takes ten milliseconds even when it is empty.
     if parse_tcp_passive_opens(&read("snmp")) == Some(0) {
         return associations;
     }
@@ -155,8 +155,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_listens_is_found_but_for_this_machines_own() {
-        // For datagrams, too, the port is taken, so that nobody else has it, but on the loopback only.
+    fn listening_port_detection_can_exclude_loopback_sockets() {
+        // Bind the same UDP port too, on loopback only, so that no other process has it.
         let (listener, _datagrams) = loop {
             let listener = TcpListener::bind("0.0.0.0:0").unwrap();
             if let Ok(datagrams) = UdpSocket::bind(("127.0.0.1", listener.local_addr().unwrap().port())) {
@@ -166,8 +166,8 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         assert!(is_listened_on(port, PortProtocol::Tcp, false) && !is_listened_on(port, PortProtocol::Udp, false));
         assert!(is_listened_on(port, PortProtocol::Udp, true));
-        let own = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert!(!is_listened_on(own.local_addr().unwrap().port(), PortProtocol::Tcp, false));
+        let loopback = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(!is_listened_on(loopback.local_addr().unwrap().port(), PortProtocol::Tcp, false));
         let datagrams = UdpSocket::bind("[::]:0").unwrap();
         assert!(is_listened_on(datagrams.local_addr().unwrap().port(), PortProtocol::Udp, false));
         let _client = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read() {
+    fn proc_net_tcp_lines_are_parsed() {
         let text = "  sl  local_address rem_address   st tx_queue\n   0: 0100007F:1F90 00000000:0000 0A 00000000:0\n\
                     1: 020012AC:0050 010200C0:D431 01 0:0\nodd\n";
         let read: Vec<Socket> = parse_socket_table(text).collect();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_served_until_its_client_has_all_of_the_answer() {
+    fn inbound_connection_counts_until_response_is_acknowledged() {
         let listener = "0: 00000000:0050 00000000:0000 0A 00000000:00000000";
         for (state, unsent, count) in
             [("01", 0, 1), ("08", 0, 1), ("04", 0x5000, 1), ("04", 1, 0), ("05", 0, 0), ("06", 0, 0)]

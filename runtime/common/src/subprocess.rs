@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// # Errors
 /// It cannot be waited for, or not be killed.
 pub fn wait_or_kill(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStatus>> {
-    // A time that no clock reaches is no limit.
+    // A deadline that overflows the clock means no limit.
     let end = Instant::now().checked_add(limit);
     loop {
         if let Some(status) = child.try_wait()? {

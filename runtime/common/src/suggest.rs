@@ -21,8 +21,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_near_words_are_suggested() {
-        let words = ["environment", "env_file", "service", "ps"];
+    fn typo_suggestions_include_only_close_matches() {
+        let candidates = ["environment", "env_file", "service", "ps"];
         for (typed, expected) in [
             ("enviroment", Some("environment")),
             ("Env-File", Some("env_file")),
@@ -30,7 +30,7 @@ mod tests {
             ("sp", Some("ps")),
             ("volume", None),
         ] {
-            assert_eq!(closest_match(typed, words), expected, "{typed}");
+            assert_eq!(closest_match(typed, candidates), expected, "{typed}");
         }
     }
 }

@@ -44,8 +44,8 @@ impl DirectoryStamp {
 
     fn is_stable_at(&self, now: Duration) -> bool {
         let changed = Duration::new(self.changed.0.try_into().unwrap_or(0), self.changed.1.try_into().unwrap_or(0));
-        let settled = if self.changed.1 == 0 { MIN_STAMP_AGE_COARSE } else { MIN_STAMP_AGE };
-        now.checked_sub(changed).is_some_and(|age| age > settled)
+        let min_age = if self.changed.1 == 0 { MIN_STAMP_AGE_COARSE } else { MIN_STAMP_AGE };
+        now.checked_sub(changed).is_some_and(|age| age > min_age)
     }
 }
 
@@ -75,12 +75,12 @@ const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " 2");
 /// In-place writes are not detected. A file that is replaced atomically can be cached like a directory.
 #[derive(Debug)]
 pub struct Cache<T> {
-    known: Mutex<CacheEntries<T>>,
+    entries: Mutex<CacheEntries<T>>,
 }
 
 impl<T> Default for Cache<T> {
     fn default() -> Self {
-        Self { known: Mutex::default() }
+        Self { entries: Mutex::default() }
     }
 }
 
@@ -91,16 +91,16 @@ impl<T> Cache<T> {
     where
         T: DeserializeOwned,
     {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if !known.is_empty() {
+        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if !cached.is_empty() {
             return false;
         }
-        // One that is damaged, or another release's, is as good as none.
-        if let Ok(Some((release, at, left))) = load::<SavedCache<T>>(file)
+        // Ignore a cache file that is corrupt or from another release.
+        if let Ok(Some((release, at, saved))) = load::<SavedCache<T>>(file)
             && release == RELEASE
             && at.abs_diff(boot_time()) < MIN_STAMP_AGE
         {
-            known.extend(left.into_iter().map(|(directory, device, inode, changed, value)| {
+            cached.extend(saved.into_iter().map(|(directory, device, inode, changed, value)| {
                 (directory.into(), (DirectoryStamp { device, inode, changed }, Arc::new(value), true))
             }));
         }
@@ -113,11 +113,11 @@ impl<T> Cache<T> {
     where
         T: Serialize,
     {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.values().all(|(_, _, is_left)| *is_left) {
+        let cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if cached.values().all(|(_, _, is_saved)| *is_saved) {
             return;
         }
-        let entries = known.iter().filter_map(|(directory, (stamp, value, _))| {
+        let entries = cached.iter().filter_map(|(directory, (stamp, value, _))| {
             Some((directory.to_str()?, stamp.device, stamp.inode, stamp.changed, &**value))
         });
         if let Ok(text) = serde_json::to_vec(&(RELEASE, boot_time(), entries.collect::<Vec<_>>())) {
@@ -130,11 +130,11 @@ impl<T> Cache<T> {
     /// # Errors
     /// Those of `read`.
     pub fn get<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before = std::mem::take(&mut *known);
+        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = std::mem::take(&mut *cached);
         reuse_or_read(
             &mut before,
-            &mut known,
+            &mut cached,
             directory.to_owned(),
             DirectoryStamp::read_if_stable(AT_FDCWD, directory),
             &read,
@@ -147,14 +147,14 @@ impl<T> Cache<T> {
     /// # Errors
     /// Those of `read`.
     pub fn get_one_of_many<E>(&self, directory: &Path, read: impl Fn(&Path) -> Result<T, E>) -> Result<Arc<T>, E> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before: CacheEntries<T> = known.remove_entry(directory.as_os_str()).into_iter().collect();
-        if before.is_empty() && known.len() == known.capacity() {
-            known.retain(|directory, _| Path::new(directory).exists());
+        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before: CacheEntries<T> = cached.remove_entry(directory.as_os_str()).into_iter().collect();
+        if before.is_empty() && cached.len() == cached.capacity() {
+            cached.retain(|directory, _| Path::new(directory).exists());
         }
         reuse_or_read(
             &mut before,
-            &mut known,
+            &mut cached,
             directory.to_owned(),
             DirectoryStamp::read_if_stable(AT_FDCWD, directory),
             &read,
@@ -169,31 +169,34 @@ impl<T> Cache<T> {
         names: &[String],
         read: impl Fn(&Path) -> Result<T, E>,
     ) -> Vec<Result<Arc<T>, E>> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut before = std::mem::take(&mut *known);
-        known.reserve(before.len());
-        // To find a name in it takes half as long as to walk the whole path.
+        let mut cached = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = std::mem::take(&mut *cached);
+        cached.reserve(before.len());
+        // Looking a name up in the open parent takes half as long as resolving the whole path.
         let opened = File::open(parent).ok();
         let stamp = |name: &String| DirectoryStamp::read_if_stable(opened.as_ref()?, name.as_ref());
-        names.iter().map(|name| reuse_or_read(&mut before, &mut known, parent.join(name), stamp(name), &read)).collect()
+        names
+            .iter()
+            .map(|name| reuse_or_read(&mut before, &mut cached, parent.join(name), stamp(name), &read))
+            .collect()
     }
 }
 
 /// Reuses the entry in `before` if it is still valid.
 fn reuse_or_read<T, E>(
     before: &mut CacheEntries<T>,
-    known: &mut CacheEntries<T>,
+    cached: &mut CacheEntries<T>,
     directory: PathBuf,
     stamp: Option<DirectoryStamp>,
     read: &impl Fn(&Path) -> Result<T, E>,
 ) -> Result<Arc<T>, E> {
-    let same = before.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
-    let (value, is_left) = match same {
-        Some((_, value, is_left)) => (value, is_left),
+    let unchanged = before.remove(directory.as_os_str()).filter(|(read, ..)| Some(*read) == stamp);
+    let (value, is_saved) = match unchanged {
+        Some((_, value, is_saved)) => (value, is_saved),
         None => (Arc::new(read(&directory)?), false),
     };
     if let Some(stamp) = stamp {
-        known.insert(directory.into_os_string(), (stamp, Arc::clone(&value), is_left));
+        cached.insert(directory.into_os_string(), (stamp, Arc::clone(&value), is_saved));
     }
     Ok(value)
 }
@@ -205,7 +208,7 @@ mod tests {
     use crate::files::{Durability, load_all, store};
 
     #[test]
-    fn values_are_what_the_files_hold() {
+    fn directory_cache_always_matches_file_contents() {
         let root = tempfile::tempdir().unwrap();
         let names = ["a", "b"].map(str::to_owned);
         let directories = names.clone().map(|name| root.path().join(name));
@@ -213,13 +216,13 @@ mod tests {
         directories.iter().for_each(|directory| std::fs::create_dir(directory).unwrap());
         let (cache, file) = (Cache::<Vec<u32>>::default(), root.path().join("left.json"));
         let mut number = 0;
-        for round in 0..300 {
+        for iteration in 0..300 {
             number = (number * 7 + 3) % 11;
-            match round % 3 {
+            match iteration % 3 {
                 0 => std::fs::remove_file(path(number)).unwrap_or_default(),
-                _ => store(&path(number), &(100 + round), Durability::Volatile).unwrap(),
+                _ => store(&path(number), &(100 + iteration), Durability::Volatile).unwrap(),
             }
-            if round % 50 == 0 {
+            if iteration % 50 == 0 {
                 std::thread::sleep(MIN_STAMP_AGE * 2);
             }
             let one = cache.get_one_of_many(&directories[number % 2], load_all::<u32>).unwrap();
@@ -236,13 +239,13 @@ mod tests {
     }
 
     #[test]
-    fn what_one_process_has_read_the_next_takes_over_unless_something_is_odd_about_it() {
+    fn saved_directory_cache_is_reused_unless_stale_or_corrupt() {
         let root = tempfile::tempdir().unwrap();
         let (directory, file) = (root.path().join("a"), root.path().join("left.json"));
         std::fs::create_dir(&directory).unwrap();
         std::thread::sleep(MIN_STAMP_AGE * 2);
         let reads = std::cell::Cell::new(0);
-        let look = || {
+        let lookup = || {
             let cache = Cache::<u32>::default();
             cache.load_from_file(&file);
             let read = |_: &Path| Ok::<_, std::convert::Infallible>(reads.replace(reads.get() + 1));
@@ -250,26 +253,26 @@ mod tests {
             cache.save_to_file(&file);
             value
         };
-        assert_eq!([look(), look(), look()], [0; 3]);
+        assert_eq!([lookup(), lookup(), lookup()], [0; 3]);
         let (release, at, entries) = load::<SavedCache<u32>>(&file).unwrap().unwrap();
         let odd = [
             serde_json::to_vec(&("another", at, &entries)),
-            // The clock was set back since.
+            // The clock was set back after the cache was saved.
             serde_json::to_vec(&(&release, at + Duration::from_secs(3), &entries)),
             serde_json::to_vec(&(&release, at)),
         ];
         for (text, expected) in odd.into_iter().zip(1..) {
             std::fs::write(&file, text.unwrap()).unwrap();
-            assert_eq!([look(), look()], [expected; 2]);
+            assert_eq!([lookup(), lookup()], [expected; 2]);
         }
-        // Nobody waits for who is writing it.
+        // A lookup does not wait for another process that is writing the cache file.
         std::fs::remove_file(&file).unwrap();
         let _writer = crate::files::FileLock::exclusive(&crate::files::replace::temporary_path(&file)).unwrap();
-        assert_eq!([look(), look()], [4, 5]);
+        assert_eq!([lookup(), lookup()], [4, 5]);
     }
 
     #[test]
-    fn a_stamp_in_seconds_may_be_that_of_a_later_change() {
+    fn whole_second_directory_timestamp_takes_longer_to_become_stable() {
         let is_settled = |nanoseconds, age| {
             let stamp = DirectoryStamp { device: 1, inode: 1, changed: (5, nanoseconds) };
             stamp.is_stable_at(Duration::from_secs(5) + Duration::from_millis(age))
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_not_changed_is_read_once_and_what_is_not_asked_for_forgotten() {
+    fn directory_cache_reads_once_and_evicts_unrequested_entries() {
         let root = tempfile::tempdir().unwrap();
         std::thread::sleep(MIN_STAMP_AGE * 2);
         let (cache, reads) = (Cache::default(), std::cell::Cell::new(0));
@@ -289,11 +292,11 @@ mod tests {
         };
         assert_eq!((*cache.get(root.path(), read).unwrap(), *cache.get(root.path(), read).unwrap()), (1, 1));
         assert_eq!(*cache.get(&root.path().join("none"), read).unwrap(), 2);
-        assert!(cache.known.lock().unwrap().is_empty());
+        assert!(cache.entries.lock().unwrap().is_empty());
     }
 
     #[test]
-    fn what_is_kept_of_directories_that_are_gone_does_not_pile_up() {
+    fn directory_cache_evicts_entries_of_removed_directories() {
         let root = tempfile::tempdir().unwrap();
         let directories: Vec<PathBuf> = (0..100).map(|number| root.path().join(number.to_string())).collect();
         directories.iter().for_each(|directory| std::fs::create_dir(directory).unwrap());
@@ -303,6 +306,6 @@ mod tests {
             cache.get_one_of_many(directory, |_| Ok::<_, std::convert::Infallible>(())).unwrap();
             std::fs::remove_dir(directory).unwrap();
         }
-        assert!((1..10).contains(&cache.known.lock().unwrap().len()));
+        assert!((1..10).contains(&cache.entries.lock().unwrap().len()));
     }
 }

@@ -18,7 +18,7 @@ pub fn store<T: Serialize + ?Sized>(path: &Path, value: &T, durability: Durabili
     replace(path, &to_json_line(path, value)?, 0o600, durability)
 }
 
-/// As [`store`], also while the disk is full; see [`replace_with_reserve`].
+/// Like [`store`], but also works on a full disk; see [`replace_with_reserve`].
 ///
 /// # Errors
 /// As [`store`].
@@ -41,7 +41,7 @@ pub fn store_if_changed<T: Serialize + ?Sized>(
 ) -> Result<(), FileError> {
     let text = to_json_line(path, value)?;
     match fs::read(path) {
-        Ok(known) if known == text => Ok(()),
+        Ok(existing) if existing == text => Ok(()),
         _ => replace(path, &text, 0o600, durability),
     }
 }
@@ -68,7 +68,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LoadError> {
     }
 }
 
-/// As [`fs::read`], in three system calls instead of five where the file is as small as most are: a list reads hundreds.
+/// Like [`fs::read`], but with three system calls instead of five for a small file. Most are small, and a listing reads hundreds.
 fn read_small_file(path: &Path) -> io::Result<Vec<u8>> {
     const SMALL: usize = 4096;
     let mut file = File::open(path)?;
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_survives_the_disk_and_leaves_no_other_file() {
+    fn json_file_round_trips_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("value.json");
         assert_eq!(load::<Vec<u32>>(&path).unwrap(), None);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_read_in_order_but_hidden_and_foreign_files() {
+    fn load_all_reads_in_name_order_and_skips_hidden_and_non_json_files() {
         let directory = tempfile::tempdir().unwrap();
         for (name, value) in [("b.json", "2"), ("a.json", "1"), (".c.json", "3"), (".d.json.tmp", "4"), ("e", "5")] {
             fs::write(directory.path().join(name), value).unwrap();

@@ -30,7 +30,7 @@ const SUSPENDED_CHECKS_MAX: u32 = 6;
 /// The same for a holder that runs, and may be unpacking an image or copying a volume.
 const HOLDER_CHECKS_MAX: u32 = 720;
 
-/// A held lock, given back when dropped (and by the kernel when the process dies).
+/// A held lock, released on drop (and by the kernel when the process dies).
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
@@ -67,32 +67,31 @@ impl FileLock {
         }
     }
 
-    /// As [`FileLock::exclusive`], but calls `is_stuck` each time `patience` elapses, and returns `None` if the holder
-    /// is stuck.
+    /// Like [`FileLock::exclusive`], but calls `is_stuck` each time `timeout` elapses, and returns `None` if the holder is stuck.
     ///
     /// # Errors
     /// As [`FileLock::exclusive`].
     pub fn exclusive_within(
         path: &Path,
-        patience: Duration,
+        timeout: Duration,
         mut is_stuck: impl FnMut() -> bool,
     ) -> Result<Option<Self>, FileError> {
         if let Some(lock) = Self::try_exclusive(path)? {
             return Ok(Some(lock));
         }
         // Waiters in flock(2) are woken immediately and in order, so wait on a thread, which may be left blocked there.
-        let (taken, outcome) = mpsc::channel();
-        let wanted = path.to_owned();
-        let wait = move || drop(taken.send(Self::lock_exclusive(&wanted, false)));
+        let (sender, outcome) = mpsc::channel();
+        let lock_path = path.to_owned();
+        let wait = move || drop(sender.send(Self::lock_exclusive(&lock_path, false)));
         let waiting = std::thread::Builder::new().spawn(wait).map_err(FileError::context("lock", path))?;
         let lock = loop {
-            match outcome.recv_timeout(patience) {
+            match outcome.recv_timeout(timeout) {
                 Ok(lock) => break lock,
                 Err(RecvTimeoutError::Timeout) if !is_stuck() => {}
                 Err(_) => return Ok(None),
             }
         };
-        // Some callers go on to do what only a process with one thread may.
+        // Join the thread: some callers go on to do things that require a single-threaded process.
         waiting.join().ok();
         lock.map(Some)
     }
@@ -110,7 +109,7 @@ impl FileLock {
     /// As [`FileLock::exclusive`].
     pub fn shared(path: &Path) -> Result<Self, FileError> {
         loop {
-            // Only for reading where it is there: the file system may be read-only or frozen.
+            // Open an existing file read-only: the file system may be read-only or frozen.
             let lock = Self { file: File::open(path).or_else(|_| open_lock_file(path, true))? };
             let locked = match waiting::has_user() {
                 true => wait_for_holder(path, || lock.file.try_lock_shared()),
@@ -150,12 +149,12 @@ impl FileLock {
         }
     }
 
-    /// As [`FileLock::attempt_existing`], but retries until `patience` has elapsed.
+    /// Like [`FileLock::attempt_existing`], but retries until `timeout` has elapsed.
     ///
     /// # Errors
     /// As [`FileLock::attempt_existing`].
-    pub fn existing_within(path: &Path, patience: Duration) -> Result<Option<Self>, FileError> {
-        let deadline = Instant::now() + patience;
+    pub fn existing_within(path: &Path, timeout: Duration) -> Result<Option<Self>, FileError> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(lock) = Self::attempt_existing(path)? {
                 return Ok(Some(lock));
@@ -170,7 +169,7 @@ impl FileLock {
     /// Whether `path` still is the file that is locked: it may have been removed meanwhile.
     pub(crate) fn is_current_file_at(&self, path: &Path) -> bool {
         match (self.file.metadata(), fs::metadata(path)) {
-            (Ok(held), Ok(named)) => (held.dev(), held.ino()) == (named.dev(), named.ino()),
+            (Ok(locked), Ok(at_path)) => (locked.dev(), locked.ino()) == (at_path.dev(), at_path.ino()),
             _ => false,
         }
     }
@@ -190,7 +189,7 @@ impl FileLock {
 }
 
 impl AsFd for FileLock {
-    /// A copy of this descriptor, in whatever process, holds the lock, too.
+    /// A duplicate of this descriptor, in any process, also holds the lock.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
@@ -231,8 +230,8 @@ fn wait_for_holder(path: &Path, attempt: impl Fn() -> Result<(), TryLockError>) 
 /// lock type.
 fn parse_lock_holder_pid(file: &str, locks: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        match words.as_slice() {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        match fields.as_slice() {
             [_, "FLOCK", _, _, process, locked, ..] if *locked == file => process.parse().ok(),
             _ => None,
         }
@@ -249,7 +248,7 @@ fn open_lock_file(path: &Path, create: bool) -> Result<File, FileError> {
 mod tests {
     use super::*;
 
-    /// Each child of another test has a copy of every lock until its program runs.
+    /// Retries until the lock is free: a child forked by another test holds a copy of every lock until it execs.
     fn takes_at_last(attempt: impl Fn() -> Result<Option<FileLock>, FileError>) {
         while attempt().unwrap().is_none() {
             std::thread::yield_now();
@@ -257,42 +256,42 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_excludes_another_until_dropped() {
+    fn exclusive_file_lock_blocks_others_until_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
         assert!(FileLock::attempt_existing(&path).unwrap_err().is_not_found());
         assert!(!path.exists());
-        let held = FileLock::exclusive(&path).unwrap();
-        assert!(held.is_current_file_at(&path));
+        let guard = FileLock::exclusive(&path).unwrap();
+        assert!(guard.is_current_file_at(&path));
         assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         assert!(FileLock::attempt_existing(&path).unwrap().is_none());
         assert!(FileLock::existing_within(&path, Duration::from_millis(20)).unwrap().is_none());
-        drop(held);
+        drop(guard);
         takes_at_last(|| FileLock::attempt_existing(&path));
         takes_at_last(|| FileLock::try_exclusive(&path));
         takes_at_last(|| FileLock::existing_within(&path, Duration::ZERO));
     }
 
     #[test]
-    fn who_waits_has_an_end_and_learns_for_whom() {
+    fn file_lock_wait_ends_when_holder_is_stuck_and_holder_pid_is_known() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let path = directory.path().join("lock");
         assert_eq!(FileLock::holder(&path), None);
-        let held = FileLock::exclusive_within(&path, Duration::ZERO, || true).unwrap().unwrap();
+        let guard = FileLock::exclusive_within(&path, Duration::ZERO, || true).unwrap().unwrap();
         assert_eq!(FileLock::holder(&path), Some(std::process::id()));
-        let mut looks = 0;
+        let mut polls = 0;
         let mut is_stuck = || {
-            looks += 1;
-            looks == 3
+            polls += 1;
+            polls == 3
         };
         assert!(FileLock::exclusive_within(&path, Duration::from_millis(1), &mut is_stuck).unwrap().is_none());
-        assert_eq!(looks, 3, "one who is not stuck is waited for");
+        assert_eq!(polls, 3, "one who is not stuck is waited for");
         let waiting = {
             let path = path.clone();
             let take = move || FileLock::exclusive_within(&path, Duration::from_secs(60), || true).unwrap().is_some();
             std::thread::spawn(take)
         };
-        drop(held);
+        drop(guard);
         assert!(waiting.join().unwrap());
         let locks = "1: FLOCK  ADVISORY  WRITE 12 00:1a:7 0 EOF\n2: FLOCK  ADVISORY  WRITE 34 fe:00:7 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 56 fe:00:8 0 EOF\n3: POSIX  ADVISORY  READ 78 fe:00:8 0 EOF\n";
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn many_share_and_one_has_it_alone() {
+    fn shared_file_locks_coexist_and_block_an_exclusive_lock() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
         let (one, other) = (FileLock::shared(&path).unwrap(), FileLock::shared(&path).unwrap());
@@ -313,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_the_descriptor_holds_it_too() {
+    fn duplicated_descriptor_keeps_file_lock_held() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
         let lock = FileLock::exclusive(&path).unwrap();
@@ -325,24 +324,24 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waited_for_a_removed_file_locks_the_new_one() {
+    fn waiter_on_removed_lock_file_locks_the_new_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
-        let held = FileLock::exclusive(&path).unwrap();
+        let guard = FileLock::exclusive(&path).unwrap();
         let waiting = {
             let path = path.clone();
             std::thread::spawn(move || FileLock::exclusive(&path).unwrap())
         };
         fs::remove_file(&path).unwrap();
-        assert!(!held.is_current_file_at(&path));
-        drop(held);
-        let taken = waiting.join().unwrap();
-        assert!(taken.is_current_file_at(&path));
+        assert!(!guard.is_current_file_at(&path));
+        drop(guard);
+        let acquired = waiting.join().unwrap();
+        assert!(acquired.is_current_file_at(&path));
         assert!(FileLock::try_exclusive(&path).unwrap().is_none());
     }
 
     #[test]
-    fn removed_while_it_was_opened_it_is_not_there() {
+    fn lock_file_removed_after_open_is_detected_as_missing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
         fs::write(&path, []).unwrap();

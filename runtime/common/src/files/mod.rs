@@ -1,9 +1,9 @@
 //! Crash-safe files: locked with flock(2) and replaced atomically by rename(2), so they survive a kill at any
 //! instruction.
 //!
-//! Every command of a daemonless program is a concurrent writer, so all state goes through here. Invariants: a file is
-//! replaced, never edited; a temporary file has one fixed name beside its target, so that what a kill leaves is
-//! overwritten by the next writer; modes are what the caller says, whatever the umask is.
+//! Without a daemon every command is a concurrent writer, so all state goes through here. Invariants: a file is replaced, never edited; a
+//! temporary file has one fixed name next to its target, so the next writer overwrites a killed writer's leftover; modes are exactly as the
+//! caller specifies, regardless of the umask.
 
 mod cache;
 mod json;
@@ -35,7 +35,7 @@ pub use crate::compat::linux::store_news;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}{}", remedy(source), path = path.display())]
 pub struct FileError {
-    /// What was tried, as in "cannot … PATH".
+    /// The attempted action, as in "cannot … PATH".
     pub action: &'static str,
     /// The affected path.
     pub path: PathBuf,
@@ -68,7 +68,7 @@ pub fn remedy(source: &io::Error) -> &'static str {
 /// Why a file could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// It could not be read.
+    /// The file could not be read.
     #[error(transparent)]
     File(#[from] FileError),
     /// The file's content is invalid.

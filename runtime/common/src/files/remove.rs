@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_or_a_mount_during_the_removal_does_not_lead_outside() {
+    fn tree_removal_does_not_escape_after_concurrent_rename_or_mount() {
         for is_rename in [true, false] {
             with_tree(|tree, outside| {
                 let parent = File::open(tree).unwrap();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_removed_though_locks_are_made_in_it() {
+    fn tree_removal_succeeds_while_lock_files_are_being_created() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("container");
         fs::create_dir(&path).unwrap();

@@ -1,7 +1,7 @@
 //! Atomic file replacement.
 //!
-//! Not `tempfile` or `atomic-write-file`: both choose a new name for each temporary file, so each kill would leave one
-//! more that nobody removes. Here it is one fixed name, guarded by a lock on itself.
+//! Not `tempfile` or `atomic-write-file`: both choose a new name for each temporary file, so each kill would leak one. Here the temporary
+//! file has a fixed name and is guarded by a lock on itself.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -49,8 +49,8 @@ pub(super) fn replace_unless_locked(path: &Path, content: &[u8]) -> Result<(), F
 }
 
 fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Result<(), FileError> {
-    // Not emptied before: what it holds already needs no other room. Nor cut without need: to give room back takes longer than
-    // to write.
+    // Do not truncate first: overwriting existing blocks needs no free space. Truncate afterwards only if needed: freeing blocks takes
+    // longer than writing.
     let mut write = || {
         file.write_all(content)?;
         let length = content.len() as u64;
@@ -59,7 +59,7 @@ fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Resul
     write().map_err(FileError::context("write", path))
 }
 
-/// As [`replace`], also while the disk is full: the temporary file stays, with room for the next content.
+/// Like [`replace`], but also works on a full disk: the temporary file remains, with space reserved for the next content.
 ///
 /// For records that must be written before anything can be removed, and for one-time events that must be known later.
 /// The next content may be one block longer than this one. If another process takes the space freed by the old content
@@ -77,16 +77,16 @@ pub fn replace_with_reserve(path: &Path, content: &[u8], mode: u32, durability: 
 /// full disk.
 pub fn reserve(path: &Path, length: usize) {
     // If the lock is held, its holder is writing the next content.
-    let (Ok(Some(next)), Ok(room)) = (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
+    let (Ok(Some(next)), Ok(capacity)) = (FileLock::try_exclusive(&temporary_path(path)), (length + BLOCK).try_into())
     else {
         return;
     };
-    // Beyond its end, so that it need not be cut when it is written.
-    if fallocate(next.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, room).is_err() {
-        // The present content has such room left.
+    // Allocate beyond the end of the file, so that it need not be truncated when it is written.
+    if fallocate(next.file(), FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, capacity).is_err() {
+        // The current file still has space reserved beyond its end: release that and retry.
         let present = File::options().write(true).open(path);
         present.and_then(|file| file.set_len(file.metadata()?.len())).ok();
-        posix_fallocate(next.file(), 0, room).ok();
+        posix_fallocate(next.file(), 0, capacity).ok();
     }
 }
 
@@ -101,13 +101,13 @@ pub fn replace_by<E: From<FileError>>(
     write: impl FnOnce(&File) -> Result<(), E>,
 ) -> Result<(), E> {
     replace_reusing_temporary_file(path, mode, durability, |file| {
-        // A killed writer may have left something.
+        // A killed writer may have left content in the temporary file.
         file.set_len(0).map_err(FileError::context("write", path))?;
         write(file)
     })
 }
 
-/// As [`replace_by`], but `write` is given the new file as the last writer has left it.
+/// Like [`replace_by`], but `write` gets the temporary file as the last writer left it.
 fn replace_reusing_temporary_file<E: From<FileError>>(
     path: &Path,
     mode: u32,
@@ -130,7 +130,7 @@ fn replace_locked<E: From<FileError>>(
     let (temporary, file) = (temporary_path(path), guard.file());
     let attempt = || -> Result<(), E> {
         let failed = |source| E::from(FileError::context("write", path)(source));
-        // Not when it is made: the umask would be taken off.
+        // Set the mode here and not at creation, where the umask would apply.
         file.set_permissions(fs::Permissions::from_mode(mode)).map_err(failed)?;
         write(file)?;
         if durability != Durability::Volatile {
@@ -156,7 +156,7 @@ pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// Makes what was created, renamed or removed in a directory durable.
+/// Syncs a directory, making creations, renames and removals in it durable.
 ///
 /// # Errors
 /// The directory cannot be opened or synced.
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn content_and_mode_are_replaced_and_nothing_is_left() {
+    fn atomic_replace_sets_content_and_mode_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         for (content, mode, durability) in [
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_fails_leaves_the_old_content_and_nothing_else() {
+    fn failed_atomic_replace_keeps_old_content_and_leaves_no_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         replace(&path, b"old", 0o600, Durability::Volatile).unwrap();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_writer_left_is_overwritten() {
+    fn atomic_replace_overwrites_temporary_file_of_killed_writer() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         fs::write(temporary_path(&path), "much longer than what comes").unwrap();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn writers_at_the_same_time_leave_one_whole_content() {
+    fn concurrent_atomic_replaces_never_mix_contents() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         let contents: Vec<String> = ('a'..='h').map(|letter| letter.to_string().repeat(10_000)).collect();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_reserve_is_replaced_on_a_full_disk() {
+    fn file_with_reserved_space_is_replaced_on_a_full_disk() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_owned();
         let tried = std::thread::spawn(move || {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_told() {
+    fn atomic_replace_in_missing_directory_reports_not_found() {
         let error = replace(Path::new("/nonexistent/file"), b"", 0o600, Durability::Whole).unwrap_err();
         assert!(error.is_not_found());
         assert_eq!(error.to_string(), "cannot write /nonexistent/file");

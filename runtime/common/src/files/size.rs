@@ -1,10 +1,9 @@
 //! Measures the disk usage of a directory that another process may be changing concurrently.
 //!
-//! Called for what containers write to: their upper directories and volumes. A container may put a link, or a mount of
-//! its own, in the place of anything at any moment. So no path below the directory is ever handed to the kernel: each
-//! directory is opened by its name in one that is open, never through a link, and nothing of another file system
-//! counts, as with `du -x`. However deep the directories are, few descriptors are open at a time: the way back is `..`,
-//! if that still is where the walk came from.
+//! Used for directories that containers write to: upper directories and volumes. A container may replace any entry with a symlink or a
+//! mount at any moment. So no path below the directory is passed to the kernel: each directory is opened by name relative to its open
+//! parent, never through a symlink, and other file systems are not counted, as with `du -x`. Few descriptors are open at any depth: the
+//! walk returns through `..`, if that is still the directory it came from.
 
 use std::collections::HashSet;
 use std::ffi::{CStr, CString};
@@ -15,7 +14,7 @@ use nix::dir::Dir;
 use nix::fcntl::{AtFlags, OFlag, open, openat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat};
 
-/// Size of the blocks in which stat(2) counts, whatever the file system's own are.
+/// The block size in which stat(2) counts, regardless of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The size of a directory tree.
@@ -57,23 +56,23 @@ struct SizeCounter {
 impl SizeCounter {
     fn measure_directory_tree(&mut self, top: &OwnedFd, inode: u64) {
         let mut levels = vec![Level { inode, waiting: self.measure_directory_entries(top.as_fd()) }];
-        // Below the top.
+        // The current directory; `None` while the walk is at `top`.
         let mut current: Option<OwnedFd> = None;
         while let Some(level) = levels.last_mut() {
-            let here = current.as_ref().unwrap_or(top).as_fd();
+            let dir_fd = current.as_ref().unwrap_or(top).as_fd();
             if let Some(name) = level.waiting.pop() {
-                if let Some((below, inode)) = self.open_on_same_device(here, &name) {
-                    levels.push(Level { inode, waiting: self.measure_directory_entries(below.as_fd()) });
-                    current = Some(below);
+                if let Some((child, inode)) = self.open_on_same_device(dir_fd, &name) {
+                    levels.push(Level { inode, waiting: self.measure_directory_entries(child.as_fd()) });
+                    current = Some(child);
                 }
                 continue;
             }
             levels.pop();
             current = match levels.as_slice() {
                 [] | [_] => None,
-                [.., parent] => match self.open_on_same_device(here, c"..") {
-                    Some((above, inode)) if inode == parent.inode => Some(above),
-                    // Moved away under our feet.
+                [.., parent] => match self.open_on_same_device(dir_fd, c"..") {
+                    Some((parent_fd, inode)) if inode == parent.inode => Some(parent_fd),
+                    // The directory was moved during the walk; resume from the top.
                     _ => {
                         levels.truncate(1);
                         None
@@ -134,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_counts_each_file_once_and_no_hole_on_the_disk() {
+    fn directory_size_counts_hard_links_once_and_holes_as_no_disk_usage() {
         let directory = tempfile::tempdir().unwrap();
         let inner = directory.path().join("inner");
         fs::create_dir(&inner).unwrap();
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_takes_a_directorys_place_leads_nowhere() {
+    fn directory_size_does_not_follow_symlink_swapped_in_for_directory() {
         let directory = tempfile::tempdir().unwrap();
         let [host, volume] = ["host", "volume"].map(|name| directory.path().join(name));
         fs::create_dir_all(host.join("inner")).unwrap();
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_below_does_not_count() {
+    fn directory_size_excludes_nested_mounts() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_owned();
         let counted = std::thread::spawn(move || {
@@ -189,17 +188,17 @@ mod tests {
     }
 
     #[test]
-    fn no_depth_is_too_deep() {
+    fn directory_size_handles_trees_deeper_than_path_max() {
         const DEPTH: u64 = 300;
         let directory = tempfile::tempdir().unwrap();
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let mut current = open(directory.path(), flags, Mode::empty()).unwrap();
         for _ in 0..DEPTH {
             let name = "a_name_that_makes_the_path_longer_than_the_kernel_takes";
-            let make = |name: &str| mkdirat(&current, name, Mode::S_IRWXU).unwrap();
-            [name, "beside"].into_iter().for_each(make);
-            let beside = openat(&current, "beside", flags, Mode::empty()).unwrap();
-            let file = openat(&beside, "file", OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::S_IRUSR);
+            let create = |name: &str| mkdirat(&current, name, Mode::S_IRWXU).unwrap();
+            [name, "beside"].into_iter().for_each(create);
+            let sibling = openat(&current, "beside", flags, Mode::empty()).unwrap();
+            let file = openat(&sibling, "file", OFlag::O_CREAT | OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::S_IRUSR);
             File::from(file.unwrap()).set_len(1).unwrap();
             current = openat(&current, name, flags, Mode::empty()).unwrap();
         }

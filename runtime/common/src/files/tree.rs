@@ -10,7 +10,7 @@ use nix::unistd::geteuid;
 use super::FileError;
 use super::replace::temporary_path;
 
-/// Makes a directory and its parents, for its owner only.
+/// Creates a directory and its parents, accessible only to the owner.
 ///
 /// # Errors
 /// It cannot be made.
@@ -35,12 +35,12 @@ pub fn make_directory_for_all(path: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Whether a file or directory is there and belongs to this process' user.
+/// Whether a file or directory exists and belongs to this process's user.
 pub fn is_own(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw())
 }
 
-/// Removes a file; that it is gone already is fine.
+/// Removes a file; a missing file is not an error.
 ///
 /// # Errors
 /// It cannot be removed.
@@ -66,19 +66,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_have_the_mode_that_is_said() {
+    fn private_and_shared_directories_get_modes_0700_and_0755() {
         let directory = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
-        let (own, shared) = (directory.path().join("own/inner"), directory.path().join("shared/inner"));
-        make_directory(&own).unwrap();
-        make_directory(&own).unwrap();
+        let (private, shared) = (directory.path().join("own/inner"), directory.path().join("shared/inner"));
+        make_directory(&private).unwrap();
+        make_directory(&private).unwrap();
         make_directory_for_all(&shared).unwrap();
-        assert_eq!([mode(&own), mode(own.parent().unwrap())], [0o700; 2]);
+        assert_eq!([mode(&private), mode(private.parent().unwrap())], [0o700; 2]);
         assert_eq!([mode(&shared), mode(shared.parent().unwrap())], [0o755; 2]);
     }
 
     #[test]
-    fn a_file_is_removed_with_its_temporary_one() {
+    fn remove_replaced_also_removes_the_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         fs::write(&path, "").unwrap();

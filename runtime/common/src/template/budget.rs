@@ -32,7 +32,7 @@ pub(super) fn check_else_chain_depth(text: &str) -> Result<()> {
 
 /// Adds cost counting to a parse tree. Its lookups must already be rewritten as calls.
 pub(super) fn add_cost_counting_to_list(list: &mut ListNode) {
-    // Loops and templates that do nothing take time, too.
+    // Empty loops and templates take time too, so they must have a cost.
     list.nodes.insert(0, Node::Text(TextNode { pos: list.pos, text: "".into() }));
     for node in &mut list.nodes {
         match node {
@@ -55,9 +55,10 @@ pub(super) fn add_cost_counting_to_list(list: &mut ListNode) {
 
 fn add_cost_counting_to_pipe(pipe: &mut PipeNode) {
     for mut command in std::mem::take(&mut pipe.commands) {
-        // A lookup costs the same however large that is in which it looks.
-        let looks = |name: &str| name.starts_with('.') || matches!(name, "index" | "len");
-        let is_lookup = matches!(command.args.first(), Some(Expr::Identifier(_, name)) if looks(name.as_str()));
+        // A lookup's cost does not depend on the size of the value that it searches.
+        let is_lookup_name = |name: &str| name.starts_with('.') || matches!(name, "index" | "len");
+        let is_lookup =
+            matches!(command.args.first(), Some(Expr::Identifier(_, name)) if is_lookup_name(name.as_str()));
         for (index, argument) in command.args.iter_mut().enumerate() {
             if let Expr::Pipe(_, inner) = argument {
                 add_cost_counting_to_pipe(inner);
@@ -94,31 +95,31 @@ pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
             Ok(items.first().cloned().unwrap_or(Item::Nil))
         })
         .func("index", move |items| {
-            // For a key that is missing, all others are looked at.
+            // A lookup of a missing key visits all other keys.
             if let [map @ Item::Map(_), ..] = items {
                 on_index(item_size_in_bytes(map))?;
             }
             functions::index(items)
         })
         .func("join", move |items| {
-            if let [words @ (Item::List(_) | Item::Map(_)), separator, ..] = items {
-                on_join(words.len().unwrap_or(0).saturating_mul(item_size_in_bytes(separator)))?;
+            if let [parts @ (Item::List(_) | Item::Map(_)), separator, ..] = items {
+                on_join(parts.len().unwrap_or(0).saturating_mul(item_size_in_bytes(separator)))?;
             }
             // In a service's templates, Docker has `join SEPARATOR WORD…`.
-            if let [separator @ Item::String(_), words @ ..] = items {
+            if let [separator @ Item::String(_), parts @ ..] = items {
                 on_join(
-                    words
+                    parts
                         .iter()
-                        .map(|word| item_size_in_bytes(word).saturating_add(item_size_in_bytes(separator)))
+                        .map(|part| item_size_in_bytes(part).saturating_add(item_size_in_bytes(separator)))
                         .sum(),
                 )?;
-                return functions::join(&[Item::List(words.iter().cloned().collect()), separator.clone()]);
+                return functions::join(&[Item::List(parts.iter().cloned().collect()), separator.clone()]);
             }
             functions::join(items)
         })
         .func("printf", move |items| {
             on_printf(max_printf_output_growth(items))?;
-            // Only a template can call the library's own.
+            // The library's built-in `printf` can only be called from a template.
             let arguments: Vec<String> = (0..items.len()).map(|at| format!("(index . {at})")).collect();
             let call = format!("{{{{printf {}}}}}", arguments.join(" "));
             gotmpl::execute(&call, &Item::List(items.into())).map(|text| Item::String(text.into()))
@@ -128,16 +129,16 @@ pub(super) fn add_budget(template: Template, bytes: usize) -> Template {
 /// The maximum output that `printf` can add through widths and reused arguments.
 fn max_printf_output_growth(items: &[Item]) -> usize {
     let [Item::String(format), arguments @ ..] = items else { return 0 };
-    // With the format, in which the library looks for the end of each bracket.
-    let again = total_size_in_bytes(items);
-    let given = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
-    let given = usize::try_from(given).unwrap_or(WIDTH_MAX);
+    // Includes the format string, which the library scans for each closing bracket.
+    let total_size = total_size_in_bytes(items);
+    let width_argument = arguments.iter().filter_map(Item::as_int).map(i64::unsigned_abs).max().unwrap_or(0);
+    let width_argument = usize::try_from(width_argument).unwrap_or(WIDTH_MAX);
     let of_verb = |rest: &str| {
         let flags = rest.split(|letter: char| !"0123456789+-# .*[]".contains(letter)).next().unwrap_or_default();
         let numbers = flags.split(|letter: char| !letter.is_ascii_digit()).filter(|number| !number.is_empty());
         let widest = numbers.map(|number| number.parse::<usize>().unwrap_or(WIDTH_MAX)).max().unwrap_or(0);
-        let width = if flags.contains('*') { widest.max(given) } else { widest };
-        width.min(WIDTH_MAX) + if flags.contains('[') { again } else { 0 }
+        let width = if flags.contains('*') { widest.max(width_argument) } else { widest };
+        width.min(WIDTH_MAX) + if flags.contains('[') { total_size } else { 0 }
     };
     format.split('%').skip(1).map(of_verb).fold(0, usize::saturating_add)
 }
@@ -147,11 +148,11 @@ fn total_size_in_bytes(items: &[Item]) -> usize {
 }
 
 fn item_size_in_bytes(item: &Item) -> usize {
-    let held: usize = match item {
+    let content_size: usize = match item {
         Item::String(text) => text.len(),
         Item::List(items) => total_size_in_bytes(items),
         Item::Map(fields) => fields.iter().map(|(name, field)| name.len() + item_size_in_bytes(field)).sum(),
         _ => 0,
     };
-    VALUE + held
+    VALUE + content_size
 }

@@ -30,38 +30,38 @@ const MAPS: [&str; 15] = [
 /// How a looked-up value is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LookupUse {
-    /// It is printed.
+    /// The value is printed.
     Print,
     /// It is a condition.
     Test,
-    /// It is an argument.
+    /// The value is a function argument.
     Argument,
-    /// It is an argument of `printf`.
+    /// The value is an argument of `printf`.
     Format,
 }
 
 /// The lookups of one template.
 pub(super) struct Fields {
-    /// Where the lines after the first begin.
+    /// The start offset of each line after the first.
     lines: Vec<usize>,
     data: Data,
     /// Functions that only this template has.
-    own: Vec<&'static str>,
+    extra_functions: Vec<&'static str>,
     sites: Vec<LookupSite>,
 }
 
 struct LookupSite {
     data: Data,
     used: LookupUse,
-    place: String,
+    position: String,
     path: Vec<String>,
 }
 
 impl Fields {
     /// Creates the lookup state for a template's text.
-    pub(super) fn new(source: &str, data: Data, own: Vec<&'static str>) -> Self {
+    pub(super) fn new(source: &str, data: Data, extra_functions: Vec<&'static str>) -> Self {
         let lines = source.match_indices('\n').map(|(end, _)| end + 1).collect();
-        Self { lines, data, own, sites: Vec::new() }
+        Self { lines, data, extra_functions, sites: Vec::new() }
     }
 
     /// Registers the functions that the template's parse trees refer to.
@@ -78,8 +78,8 @@ impl Fields {
                 Node::List(list) => self.rewrite_list(list)?,
                 Node::Action(action) => {
                     let pipe = &mut action.pipe;
-                    let alone = pipe.decl.is_empty() && pipe.commands.len() == 1;
-                    self.rewrite_pipe(pipe, if alone { LookupUse::Print } else { LookupUse::Argument })?;
+                    let is_printed = pipe.decl.is_empty() && pipe.commands.len() == 1;
+                    self.rewrite_pipe(pipe, if is_printed { LookupUse::Print } else { LookupUse::Argument })?;
                 }
                 Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
                     self.rewrite_pipe(&mut branch.pipe, LookupUse::Test)?;
@@ -142,7 +142,7 @@ impl Fields {
         used: LookupUse,
     ) -> std::result::Result<Option<Vec<Expr>>, String> {
         let argument = if used == LookupUse::Test { LookupUse::Test } else { LookupUse::Argument };
-        let (pos, shown, path, receiver) = match expression {
+        let (pos, receiver_text, path, receiver) = match expression {
             Expr::Field(pos, path) => (*pos, String::new(), path, Expr::Dot(*pos)),
             Expr::Variable(pos, name, path) if !path.is_empty() => {
                 (*pos, name.to_string(), path, Expr::Variable(*pos, name.clone(), Vec::new()))
@@ -156,7 +156,7 @@ impl Fields {
                 return Ok(None);
             }
             Expr::Identifier(pos, name)
-                if !functions::NAMES.contains(&name.as_str()) && !self.own.contains(&name.as_str()) =>
+                if !functions::NAMES.contains(&name.as_str()) && !self.extra_functions.contains(&name.as_str()) =>
             {
                 return Err(format!(
                     "template parsing error: template: :{}: function {:?} not defined",
@@ -167,22 +167,22 @@ impl Fields {
             _ => return Ok(None),
         };
         let path: Vec<String> = path.iter().map(ToString::to_string).collect();
-        let place = self.error_position(pos, &shown, &path);
+        let position = self.error_position(pos, &receiver_text, &path);
         let function = Expr::Identifier(pos, lookup_function_name(self.sites.len()).into());
-        self.sites.push(LookupSite { data: self.data, used, place, path });
+        self.sites.push(LookupSite { data: self.data, used, position, path });
         Ok(Some(vec![function, receiver]))
     }
 
     /// Formats a position as Go does: columns count from 0, and a field chain is reported at its second element.
-    fn error_position(&self, pos: Pos, shown: &str, path: &[String]) -> String {
+    fn error_position(&self, pos: Pos, receiver_text: &str, path: &[String]) -> String {
         let before = &self.lines[..self.lines.partition_point(|start| *start <= pos.offset)];
         let link = match path {
-            [first, _, ..] if shown.is_empty() => first.len() + 1,
-            _ if shown.starts_with('$') => shown.len(),
+            [first, _, ..] if receiver_text.is_empty() => first.len() + 1,
+            _ if receiver_text.starts_with('$') => receiver_text.len(),
             _ => 0,
         };
         let column = pos.offset - before.last().copied().unwrap_or(0) + link;
-        format!("template: :{}:{column}: executing \"\" at <{shown}.{}>", pos.line, path.join("."))
+        format!("template: :{}:{column}: executing \"\" at <{receiver_text}.{}>", pos.line, path.join("."))
     }
 }
 
@@ -212,7 +212,7 @@ impl LookupSite {
                 Some(Item::Function(method)) => {
                     called = last;
                     match method(if last { arguments } else { &[] }) {
-                        Err(gotmpl::TemplateError::Exec(words)) => return self.fail_at_position(&words),
+                        Err(gotmpl::TemplateError::Exec(message)) => return self.fail_at_position(&message),
                         result => result?,
                     }
                 }
@@ -273,7 +273,7 @@ impl LookupSite {
         }
     }
 
-    fn fail_at_position<T>(&self, words: &str) -> Result<T> {
-        functions::execution_error(format!("{}: {words}", self.place))
+    fn fail_at_position<T>(&self, message: &str) -> Result<T> {
+        functions::execution_error(format!("{}: {message}", self.position))
     }
 }

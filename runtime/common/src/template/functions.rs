@@ -7,16 +7,16 @@ use super::{Data, Lookup};
 
 type Function = fn(&[Item]) -> Result<Item>;
 
-/// What a template can call: Go's own and docker's.
+/// The functions that a template can call: Go's built-ins and Docker's additions.
 pub(super) const NAMES: [&str; 27] = [
     "and", "call", "eq", "ge", "gt", "html", "index", "join", "js", "json", "le", "len", "lower", "lt", "ne", "not",
     "or", "pad", "print", "printf", "println", "slice", "split", "title", "truncate", "upper", "urlquery",
 ];
 
-/// More blanks than any terminal is wide.
+/// Maximum padding: wider than any terminal.
 const PAD_MAX: i64 = 4096;
 
-/// Gives a template its functions.
+/// Registers the functions on a template.
 pub(super) fn register_template_functions(template: Template, data: Data) -> Template {
     let functions: [(&str, Function); 10] = [
         ("index", index),
@@ -36,7 +36,7 @@ pub(super) fn register_template_functions(template: Template, data: Data) -> Tem
     })
 }
 
-/// The method that finds one label among all.
+/// The method that looks up a label by key.
 pub(super) fn label_lookup_method(labels: Item) -> Item {
     Item::Function(std::sync::Arc::new(move |arguments| {
         let [Item::String(name)] = arguments else {
@@ -63,8 +63,8 @@ pub(super) fn label_header_method() -> Item {
 }
 
 /// Returns an execution error with this message.
-pub(super) fn execution_error<T>(words: String) -> Result<T> {
-    Err(TemplateError::Exec(words))
+pub(super) fn execution_error<T>(message: String) -> Result<T> {
+    Err(TemplateError::Exec(message))
 }
 
 fn item_to_json(item: &Item) -> Value {
@@ -122,7 +122,7 @@ pub(super) fn index(items: &[Item]) -> Result<Item> {
             }
             _ => match found.index(key) {
                 Ok(item) => item,
-                Err(TemplateError::Exec(words)) => return execution_error(format!("error calling index: {words}")),
+                Err(TemplateError::Exec(message)) => return execution_error(format!("error calling index: {message}")),
                 Err(failure) => return execution_error(format!("error calling index: {failure}")),
             },
         };
@@ -148,8 +148,8 @@ fn json(items: &[Item]) -> Result<Item> {
 /// Joins a list's items, or a map's sorted values, with a separator.
 pub(super) fn join(items: &[Item]) -> Result<Item> {
     let separator = string_argument(items, 1)?;
-    let words: Vec<String> = match required_argument(items, 0)? {
-        Item::List(words) => words.iter().map(ToString::to_string).collect(),
+    let parts: Vec<String> = match required_argument(items, 0)? {
+        Item::List(parts) => parts.iter().map(ToString::to_string).collect(),
         Item::Map(fields) => {
             let mut values: Vec<String> = fields.values().map(ToString::to_string).collect();
             values.sort();
@@ -157,15 +157,15 @@ pub(super) fn join(items: &[Item]) -> Result<Item> {
         }
         _ => Vec::new(),
     };
-    Ok(string_item(words.join(&separator)))
+    Ok(string_item(parts.join(&separator)))
 }
 
 fn split(items: &[Item]) -> Result<Item> {
-    let (whole, separator) = (string_argument(items, 0)?, string_argument(items, 1)?);
+    let (input, separator) = (string_argument(items, 0)?, string_argument(items, 1)?);
     if separator.is_empty() {
-        return Ok(Item::List(whole.chars().map(|letter| string_item(letter.to_string())).collect()));
+        return Ok(Item::List(input.chars().map(|letter| string_item(letter.to_string())).collect()));
     }
-    Ok(Item::List(whole.split(&separator).map(|part| Item::String(part.into())).collect()))
+    Ok(Item::List(input.split(&separator).map(|part| Item::String(part.into())).collect()))
 }
 
 fn lower(items: &[Item]) -> Result<Item> {
@@ -191,12 +191,12 @@ fn title(items: &[Item]) -> Result<Item> {
 }
 
 fn pad(items: &[Item]) -> Result<Item> {
-    let whole = string_argument(items, 0)?;
-    if whole.is_empty() {
-        return Ok(string_item(whole));
+    let input = string_argument(items, 0)?;
+    if input.is_empty() {
+        return Ok(string_item(input));
     }
     let (before, after) = (number_argument(items, 1)?, number_argument(items, 2)?);
-    Ok(string_item(format!("{}{whole}{}", " ".repeat(before), " ".repeat(after))))
+    Ok(string_item(format!("{}{input}{}", " ".repeat(before), " ".repeat(after))))
 }
 
 fn truncate(items: &[Item]) -> Result<Item> {

@@ -21,12 +21,12 @@ pub const METHOD: &str = "Label";
 /// The error text for a template that exceeds its budget.
 pub const TOO_COSTLY: &str = "it takes too much";
 
-/// What the template of a setting may cost, in bytes. The leader expands one for each task.
+/// The budget of a setting's template, in bytes. The leader expands one for each task.
 const SETTING_BYTES: usize = 1 << 20;
 /// The budget of a file's template, in bytes.
 const FILE_BYTES: usize = 16 << 20;
 
-/// What a template is about to be rendered with.
+/// The kind of data that a template is rendered with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
     /// An object in the shape of docker's API.
@@ -37,7 +37,7 @@ pub enum Data {
     Headers,
 }
 
-/// A template that was read without error.
+/// A successfully parsed template.
 pub struct Compiled(Template);
 
 /// Parses a template, expanding literal `\\t` and `\\n` as the Docker CLI does.
@@ -137,8 +137,8 @@ fn json_to_item(value: &Value) -> Item {
         Value::Null => Item::Nil,
         Value::Bool(flag) => Item::Bool(*flag),
         Value::Number(number) => match (number.as_i64(), number.as_u64(), number.as_f64()) {
-            (Some(whole), ..) => Item::Int(whole),
-            (_, Some(whole), _) => Item::Uint(whole),
+            (Some(integer), ..) => Item::Int(integer),
+            (_, Some(integer), _) => Item::Uint(integer),
             (.., float) => Item::Float(float.unwrap_or(0.0)),
         },
         Value::String(text) => Item::String(text.as_str().into()),

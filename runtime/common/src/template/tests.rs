@@ -29,7 +29,7 @@ fn container() -> Value {
 }
 
 #[test]
-fn renders_what_people_write() {
+fn common_format_templates_render_correctly() {
     let data = container();
     check("{{.State.Status}} {{.State.Pid}}", &data, "running 42");
     check("{{json .Args}}", &data, "[\"a\",\"b\"]");
@@ -52,7 +52,7 @@ fn renders_what_people_write() {
 }
 
 #[test]
-fn prints_values_as_go_does() {
+fn template_prints_values_like_go() {
     let data =
         json!({"m": {"k": null, "a": {"z": ["a", "b"]}}, "l": [[1, true], "x"], "f": 1.5, "n": null, "u": u64::MAX});
     check("{{.m}} {{.l}} {{.f}} {{.u}}", &data, "map[a:map[z:[a b]] k:<nil>] [[1 true] x] 1.5 18446744073709551615");
@@ -62,7 +62,7 @@ fn prints_values_as_go_does() {
 }
 
 #[test]
-fn a_missing_field_is_refused() {
+fn template_with_missing_field_is_rejected() {
     let data = container();
     refused("{{.Foo}}", &data, "template: :1:2: executing \"\" at <.Foo>: map has no entry for key \"Foo\"");
     refused(
@@ -90,7 +90,7 @@ fn a_missing_field_is_refused() {
 }
 
 #[test]
-fn what_docker_leaves_out_is_not_missing() {
+fn template_treats_fields_omitted_by_docker_as_zero_values() {
     let data = container();
     check("{{if .State.Health}}yes{{else}}no{{end}}", &data, "no");
     check("{{with .State.Foo}}{{.}}{{else}}no{{end}}", &data, "no");
@@ -105,7 +105,7 @@ fn what_docker_leaves_out_is_not_missing() {
 }
 
 #[test]
-fn functions_are_those_of_go() {
+fn template_functions_behave_like_go() {
     let data = json!({"a": "x\"y", "n": 5, "l": [1, 2]});
     check("{{printf \"%q\" .a}}", &data, "\"x\\\"y\"");
     check("{{printf \"%5s|%-5s|%05d|%x\" \"ab\" \"cd\" .n 255}}", &data, "   ab|cd   |00005|ff");
@@ -125,7 +125,7 @@ fn functions_are_those_of_go() {
 }
 
 #[test]
-fn rows_have_a_method() {
+fn row_templates_have_a_label_method() {
     let row = json!({"Name": "web", "Label": {"k": "v"}});
     let render = |text: &str| compile(text, Data::Row).unwrap().render_row(&row);
     assert_eq!(render("{{.Label \"k\"}}[{{.Label \"none\"}}]").unwrap(), "v[]");
@@ -139,20 +139,20 @@ fn rows_have_a_method() {
 }
 
 #[test]
-fn headers_stay_as_they_are() {
+fn template_functions_leave_table_headers_unchanged() {
     let render = |text: &str| compile(text, Data::Headers).unwrap().render_headers(&json!({"Name": "NAME"}));
     assert_eq!(render("{{lower .Name}} {{.Label \"com.docker.my-key\"}} {{.Foo}}").unwrap(), "NAME my key <no value>");
     assert_eq!(render("{{join (split .Name \"A\") \"x\"}} {{json .Name}}").unwrap(), "NAME NAME");
 }
 
 #[test]
-fn says_what_is_wrong() {
+fn template_syntax_errors_and_unknown_functions_are_reported() {
     assert!(compile("{{.A", Data::Object).is_err());
     refused("{{nofunction .A}}", &json!({}), "template: :1: function \"nofunction\" not defined");
 }
 
 #[test]
-fn what_a_config_holds_is_bytes_to_printf() {
+fn template_printf_decodes_config_data_as_bytes() {
     let config = json!({"Spec": {"Name": "conf", "Data": "YT0xCg=="}});
     check("{{printf \"%s %s\" .Spec.Name .Spec.Data}}", &config, "conf a=1\n");
     check("{{json .Spec.Data}} {{printf \"%s\" (json .Spec.Data)}}", &config, "\"YT0xCg==\" \"YT0xCg==\"");
@@ -160,13 +160,13 @@ fn what_a_config_holds_is_bytes_to_printf() {
 }
 
 #[test]
-fn an_id_has_the_name_of_dockers_type_too() {
+fn template_accepts_go_and_json_spelling_of_id_field() {
     check("{{.ID}} {{.Id}} {{truncate .ID 2}}", &json!({"Id": "abc"}), "abc abc ab");
     assert!(render("{{.ID}}", &json!({"Name": "data"})).is_err());
 }
 
 #[test]
-fn counting_changes_nothing() {
+fn template_cost_counting_does_not_change_output() {
     for text in [
         r#"a {{printf "%03d %s %v" .State.Pid "x" .Empty | upper}} {{join .Args ","}} {{"b" | printf "%[1]s%[1]s"}}"#,
         r#"{{range $at, $word := .Args}}{{if eq $at 0}}{{continue}}{{else if $word}}{{$word}}{{end}}{{end}}"#,
@@ -178,7 +178,7 @@ fn counting_changes_nothing() {
 }
 
 #[test]
-fn what_costs_too_much_is_refused() {
+fn template_over_its_cost_budget_is_rejected() {
     let forks = r#"{{define "a"}}{{if .}}{{template "a" slice . 1}}{{template "a" slice . 1}}{{end}}{{end}}"#;
     for text in [
         "{{range 1000000000}}{{end}}".to_owned(),
@@ -190,7 +190,7 @@ fn what_costs_too_much_is_refused() {
         "{{if 0}}".to_owned() + &"{{else if 0}}".repeat(50_000) + "{{end}}",
     ] {
         let error = compile_verbatim(&text).and_then(|template| template.render(&container())).err();
-        assert!(error.is_some_and(|words| words.contains("more than")), "{text:.80}");
+        assert!(error.is_some_and(|message| message.contains("more than")), "{text:.80}");
     }
 }
 

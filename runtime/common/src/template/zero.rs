@@ -167,15 +167,15 @@ pub(super) fn format_null_field(name: &str) -> Item {
 
 /// The zero value of a missing field, if Docker's type has the field. Lists and maps are nil unless printed.
 pub(super) fn zero_value(map: &Item, name: &str, printed: bool) -> Option<Item> {
-    let shown = |text: &str| if printed { Item::String(text.into()) } else { Item::Nil };
-    // A mount has a name and a driver if it is of a volume.
+    let nil_printed_as = |text: &str| if printed { Item::String(text.into()) } else { Item::Nil };
+    // Only volume mounts have a name and a driver.
     let mount = map.field("Destination").is_some() && matches!(name, "Name" | "Driver" | "Source");
     Some(match name {
         _ if mount || STRINGS.contains(&name) => Item::String("".into()),
         _ if NUMBERS.contains(&name) => Item::Int(0),
         _ if FLAGS.contains(&name) => Item::Bool(false),
-        _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => shown("[]"),
-        _ if MAPS.contains(&name) || NULL_MAPS.contains(&name) => shown("map[]"),
+        _ if LISTS.contains(&name) || NULL_LISTS.contains(&name) => nil_printed_as("[]"),
+        _ if MAPS.contains(&name) || NULL_MAPS.contains(&name) => nil_printed_as("map[]"),
         _ if POINTERS.contains(&name) => Item::Nil,
         _ => return None,
     })
