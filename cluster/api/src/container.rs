@@ -46,7 +46,7 @@ impl BlobReference {
         on_change.strip_prefix("signal=")
     }
 
-    /// Where in the container the file is.
+    /// The file's path in the container.
     pub fn path(&self, kind: BlobKind) -> String {
         match kind {
             _ if self.target.starts_with('/') => self.target.clone(),

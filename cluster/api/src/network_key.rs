@@ -21,11 +21,11 @@ impl NetworkKey {
     /// Derives the key for one direction between two nodes. Each direction has its own: reusing a counter with the same
     /// key breaks AES-GCM.
     pub fn derive_esp_key(&self, from: Ipv4Addr, to: Ipv4Addr) -> [u8; ESP_KEY_LENGTH] {
-        let mut seal = [0; ESP_KEY_LENGTH];
+        let mut esp_key = [0; ESP_KEY_LENGTH];
         let secret = Salt::new(HKDF_SHA256, b"skep encrypted overlay").extract(self.secret.as_bytes());
         let (from, to) = (from.octets(), to.octets());
-        let filled = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut seal));
+        let filled = secret.expand(&[&from, &to], EspKeyLength).and_then(|key| key.fill(&mut esp_key));
         debug_assert!(filled.is_ok(), "the length is far below what HKDF can give");
-        seal
+        esp_key
     }
 }

@@ -78,7 +78,7 @@ impl VolumeOperation {
         Self { kind: kind.into(), series: series.to_owned(), ..Self::default() }
     }
 
-    /// What it does. Unlike its kind, this tells checks and verifications from prunes.
+    /// The operation's purpose. Unlike its kind, this distinguishes checks and verifications from prunes.
     pub fn purpose(&self) -> OperationPurpose {
         match self.kind() {
             VolumeOperationKind::Move => OperationPurpose::Move,
