@@ -16,12 +16,12 @@ const ADDRESSES_MAX: usize = 64;
 pub(crate) async fn check_zone(resolver: &Resolver, port: u16, name: &Name, value: &str) -> Result<()> {
     let (hosts, addresses): (Vec<_>, Vec<_>) = find_servers(resolver, port, name).await?.into_iter().unzip();
     let replies = query_all(&addresses, name).await;
-    let answering: Vec<_> = addresses.iter().zip(&replies).filter(|(_, reply)| reply.is_ok()).collect();
+    let responding: Vec<_> = addresses.iter().zip(&replies).filter(|(_, reply)| reply.is_ok()).collect();
     for ((host, address), reply) in hosts.iter().zip(&addresses).zip(&replies) {
         // Many hosts have no route for IPv6, and some have none for IPv4.
-        let only_other_family_answers =
-            !answering.is_empty() && answering.iter().all(|(other, _)| other.is_ipv4() != address.is_ipv4());
-        if !only_other_family_answers && let Some(problem) = find_problem(reply, name, value) {
+        let only_other_family_responds =
+            !responding.is_empty() && responding.iter().all(|(other, _)| other.is_ipv4() != address.is_ipv4());
+        if !only_other_family_responds && let Some(problem) = find_problem(reply, name, value) {
             return Err(Error::new(format!(
                 "the name server {host} ({address}) {problem}; if the ACME server uses other name servers, \
                  set resolvers or check-servers in the secret"

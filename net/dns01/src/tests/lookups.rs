@@ -73,7 +73,7 @@ async fn every_address_of_every_name_server_must_have_the_value() {
 }
 
 #[tokio::test]
-async fn the_check_fails_if_no_name_server_is_found_or_answers() {
+async fn dns01_check_fails_if_no_name_server_is_found_or_responds() {
     let [first, second] = bind(["127.0.0.1", "127.0.0.2"]).await;
     let records = Records::default();
     let (resolver, port) = (Resolver::new(vec![first.serve_records(&records)]), second.refuse().await.port());
@@ -89,7 +89,7 @@ async fn the_check_fails_if_no_name_server_is_found_or_answers() {
 }
 
 #[tokio::test]
-async fn a_truncated_answer_is_fetched_over_tcp() {
+async fn truncated_dns_response_is_retried_over_tcp() {
     let ([sockets], records) = (bind(["127.0.0.1"]).await, Records::default());
     (0..40).for_each(|number| records.add(&format!("{NAME} TXT {number:043}")));
     let solver = solver(&format!("check-servers={}", sockets.serve_records(&records)));
@@ -99,7 +99,7 @@ async fn a_truncated_answer_is_fetched_over_tcp() {
 }
 
 #[tokio::test]
-async fn a_cached_answer_does_not_count() {
+async fn dns01_check_rejects_non_authoritative_response() {
     let ([sockets], records) = (bind(["127.0.0.1"]).await, Records::new(&format!("{NAME} TXT new")));
     let cache = sockets.serve(move |request| {
         let mut reply = records.answer(request);

@@ -47,7 +47,7 @@ async fn start(reply_key: Option<&'static str>) -> String {
 }
 
 #[tokio::test]
-async fn updates_change_only_their_own_value() {
+async fn rfc2136_update_changes_only_specified_txt_value() {
     let solver = parse(&start(Some(CREDENTIAL)).await).unwrap();
     for value in ["one", "two", "one"] {
         solver.add(&ClientSettings::default(), NAME, value).await.unwrap();

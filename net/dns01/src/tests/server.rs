@@ -31,7 +31,7 @@ pub(super) async fn bind<const N: usize>(addresses: [&str; N]) -> [Sockets; N] {
 
 impl Sockets {
     /// Over UDP, each reply follows one with another ID, and is cut off at 512 bytes.
-    pub(super) fn serve(self, answer: impl Fn(&[u8]) -> Message + Send + 'static) -> SocketAddr {
+    pub(super) fn serve(self, respond: impl Fn(&[u8]) -> Message + Send + 'static) -> SocketAddr {
         let Self(udp, tcp) = self;
         let address = udp.local_addr().unwrap();
         tokio::spawn(async move {
@@ -39,7 +39,7 @@ impl Sockets {
             loop {
                 tokio::select! {
                     Ok((length, peer)) = udp.recv_from(&mut buffer) => {
-                        let reply = answer(&buffer[..length]);
+                        let reply = respond(&buffer[..length]);
                         let stray = Message::error_msg(!reply.id, reply.op_code, ResponseCode::Refused);
                         udp.send_to(&stray.to_vec().unwrap(), peer).await.unwrap();
                         let mut bytes = reply.to_vec().unwrap();
@@ -50,7 +50,7 @@ impl Sockets {
                     Ok((mut stream, _)) = tcp.accept() => {
                         let mut request = vec![0; stream.read_u16().await.unwrap().into()];
                         stream.read_exact(&mut request).await.unwrap();
-                        let bytes = answer(&request).to_vec().unwrap();
+                        let bytes = respond(&request).to_vec().unwrap();
                         stream.write_u16(bytes.len().try_into().unwrap()).await.unwrap();
                         stream.write_all(&bytes).await.unwrap();
                     }
