@@ -1,8 +1,7 @@
 //! A DNS stub resolver that does not use libc.
 //!
-//! A static binary must not call `getaddrinfo`: it loads NSS modules at run time. This asks `/etc/hosts`
-//! and then the name servers of `/etc/resolv.conf`, over UDP and, for truncated answers, TCP (RFC 1035).
-//! Addresses written as such need none of it: the HTTP client never asks for them.
+//! A static binary must not call `getaddrinfo`, which loads NSS modules at run time. This resolver reads `/etc/hosts`, then queries the
+//! name servers of `/etc/resolv.conf`, over UDP and, for truncated answers, TCP (RFC 1035). The HTTP client never calls it for IP literals.
 
 use std::collections::BTreeSet;
 use std::error::Error as StdError;
@@ -105,11 +104,11 @@ pub async fn resolve_host_name(name: &str) -> Result<Vec<IpAddr>, String> {
 /// # Errors
 /// As [`resolve_host_name`].
 pub fn resolve_blocking(name: &str) -> Result<Vec<IpAddr>, String> {
-    let look_up = || {
+    let lookup = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|error| error.to_string())?.block_on(resolve_host_name(name))
     };
-    let done = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, look_up).ok()?.join().ok());
+    let done = std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, lookup).ok()?.join().ok());
     done.unwrap_or_else(|| Err(format!("cannot resolve {name}")))
 }
 
@@ -177,9 +176,9 @@ impl Resolver {
 fn addresses_in_hosts(hosts: &str, name: &str) -> Vec<IpAddr> {
     let mut found = Vec::new();
     for line in hosts.lines() {
-        let mut words = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
-        let Some(Ok(address)) = words.next().map(str::parse) else { continue };
-        if words.any(|word| word.eq_ignore_ascii_case(name)) && !found.contains(&address) {
+        let mut fields = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
+        let Some(Ok(address)) = fields.next().map(str::parse) else { continue };
+        if fields.any(|alias| alias.eq_ignore_ascii_case(name)) && !found.contains(&address) {
             found.push(address);
         }
     }
@@ -299,8 +298,8 @@ async fn exchange_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message>
 }
 
 fn check_matches_query(answer: &Message, id: u16, query: &Query) -> io::Result<()> {
-    let asked = answer.queries.first().is_some_and(|asked| asked == query);
-    if answer.metadata.id == id && asked {
+    let echoed = answer.queries.first().is_some_and(|echoed| echoed == query);
+    if answer.metadata.id == id && echoed {
         Ok(())
     } else {
         Err(io::Error::other("the response does not match the query"))
@@ -318,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_read() {
+    fn resolver_parses_etc_hosts() {
         let hosts = "127.0.0.1 localhost\n10.1.2.3\tMirror.local mirror # comment mirror2\nfd00::1 mirror\nx y\n";
         assert_eq!(
             addresses_in_hosts(hosts, "mirror"),
@@ -328,41 +327,41 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn localhost_needs_no_files() {
-        let nowhere = || PathBuf::from("/nonexistent");
-        let resolver = Resolver { hosts: nowhere(), configuration: nowhere(), reach: AddressScope::Anywhere };
+    async fn resolver_handles_localhost_and_ip_literals_without_config_files() {
+        let missing_path = || PathBuf::from("/nonexistent");
+        let resolver = Resolver { hosts: missing_path(), configuration: missing_path(), reach: AddressScope::Anywhere };
         assert_eq!(resolver.lookup_host("localhost").await.unwrap().len(), 2);
         assert_eq!(resolver.lookup_host("10.0.0.1").await.unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     }
 
     #[tokio::test]
-    async fn a_name_leads_as_far_as_whoever_gave_it_may_send_one() {
+    async fn resolver_filters_addresses_outside_allowed_scope() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let hosts = "169.254.169.254 cloud\n127.0.0.1 both self\n::ffff:127.0.0.1 mapped\n10.1.2.3 both mirror\n";
         fs::write(file.path(), hosts).unwrap();
         let mut resolver =
             Resolver { hosts: file.path().into(), configuration: "/nonexistent".into(), reach: AddressScope::Outside };
-        let ask = async |resolver: &Resolver, name: &str| {
+        let lookup = async |resolver: &Resolver, name: &str| {
             let found = resolver.resolve(name.parse().unwrap()).await;
             found.map(|addresses| addresses.map(|address| address.ip()).collect::<Vec<_>>())
         };
         for name in ["cloud", "self", "mapped", "localhost"] {
-            assert!(ask(&resolver, name).await.unwrap_err().to_string().contains("of this machine"), "{name}");
+            assert!(lookup(&resolver, name).await.unwrap_err().to_string().contains("of this machine"), "{name}");
         }
         let outside = [IpAddr::from([10, 1, 2, 3])];
-        assert_eq!(ask(&resolver, "both").await.unwrap(), outside);
-        assert_eq!(ask(&resolver, "mirror").await.unwrap(), outside);
-        let own = [IpAddr::from([127, 0, 0, 1])];
+        assert_eq!(lookup(&resolver, "both").await.unwrap(), outside);
+        assert_eq!(lookup(&resolver, "mirror").await.unwrap(), outside);
+        let loopback = [IpAddr::from([127, 0, 0, 1])];
         resolver.reach = AddressScope::Machine;
-        assert_eq!(ask(&resolver, "self").await.unwrap(), own);
-        assert!(ask(&resolver, "cloud").await.is_err());
+        assert_eq!(lookup(&resolver, "self").await.unwrap(), loopback);
+        assert!(lookup(&resolver, "cloud").await.is_err());
         resolver.reach = AddressScope::Anywhere;
-        assert_eq!(ask(&resolver, "self").await.unwrap(), own);
-        assert_eq!(ask(&resolver, "cloud").await.unwrap(), [IpAddr::from([169, 254, 169, 254])]);
+        assert_eq!(lookup(&resolver, "self").await.unwrap(), loopback);
+        assert_eq!(lookup(&resolver, "cloud").await.unwrap(), [IpAddr::from([169, 254, 169, 254])]);
     }
 
     #[test]
-    fn who_answers_decides_where_one_is_sent() {
+    fn redirect_scope_depends_on_address_of_responding_registry() {
         for (address, reach) in [
             ("192.0.2.1:443", AddressScope::Outside),
             ("10.0.0.1:5000", AddressScope::Outside),
@@ -413,7 +412,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_truncated_answer_is_asked_for_again_and_a_forged_one_ignored() {
+    async fn resolver_retries_truncated_answer_over_tcp_and_ignores_forgery() {
         let (udp, tcp, address) = loop {
             let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             let address = udp.local_addr().unwrap();
@@ -430,7 +429,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_refuses_is_named() {
+    async fn resolver_error_names_unreachable_name_server() {
         let error = query_a_and_aaaa(&["127.0.0.1:1".parse().unwrap()], "mirror.local.").await.unwrap_err().to_string();
         assert!(error.starts_with("name server 127.0.0.1: "), "{error}");
     }

@@ -56,9 +56,11 @@ pub struct HostTls {
 
 /// The TLS configuration for one host. The error names the file at fault.
 pub fn tls_config_for_host(host: &str, settings: &ClientSettings, verify: bool) -> Result<HostTls, String> {
-    let own: Vec<PathBuf> = settings.certificate_directories.iter().map(|directory| directory.join(host)).collect();
-    let authorities: Vec<PathBuf> = own.iter().flat_map(|directory| files_with_extension(directory, "crt")).collect();
-    let certificate = own.iter().flat_map(|directory| files_with_extension(directory, "cert")).next();
+    let host_directories: Vec<PathBuf> =
+        settings.certificate_directories.iter().map(|directory| directory.join(host)).collect();
+    let authorities: Vec<PathBuf> =
+        host_directories.iter().flat_map(|directory| files_with_extension(directory, "crt")).collect();
+    let certificate = host_directories.iter().flat_map(|directory| files_with_extension(directory, "cert")).next();
     let key = certificate.as_ref().map(|path| path.with_extension("key"));
     let verifier = build_verifier(settings.certificate_bundle.as_deref(), &authorities, verify)?;
     let others = certificate.is_some().then(|| build_client_config(Arc::clone(&verifier), None)).transpose()?;
@@ -79,15 +81,15 @@ fn build_verifier(
     if let Some(path) = bundle {
         fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    let mut own = Vec::new();
+    let mut host_cas = Vec::new();
     for path in authorities {
         for certificate in read_certificates(path)? {
             RootCertStore::empty().add(certificate.clone()).map_err(|error| format!("{}: {error}", path.display()))?;
-            own.push(certificate);
+            host_cas.push(certificate);
         }
     }
     let bundle = bundle.map(Path::to_owned);
-    Ok(Arc::new(SystemVerifier { signatures, bundle, own, bundled: OnceLock::new(), scattered: OnceLock::new() }))
+    Ok(Arc::new(SystemVerifier { signatures, bundle, host_cas, bundled: OnceLock::new(), scattered: OnceLock::new() }))
 }
 
 /// Trusted certificates.
@@ -139,7 +141,7 @@ struct SystemVerifier {
     /// Replaces the system's bundle and directories.
     bundle: Option<PathBuf>,
     /// The CAs configured for this host.
-    own: Vec<CertificateDer<'static>>,
+    host_cas: Vec<CertificateDer<'static>>,
     /// The per-host CAs plus the CA bundle.
     bundled: OnceLock<Result<TrustStore, String>>,
     /// The certificate directories, which are read only if `bundled` refuses a server.
@@ -151,13 +153,13 @@ impl SystemVerifier {
         let bundle = self.bundle.clone().or_else(|| BUNDLES.iter().map(PathBuf::from).find(|path| path.exists()));
         let bundled = bundle.map(|path| read_certificates(&path)).transpose()?.unwrap_or_default();
         let with_built_in = bundled.is_empty();
-        TrustStore::new([bundled, self.own.clone()].concat(), with_built_in)
+        TrustStore::new([bundled, self.host_cas.clone()].concat(), with_built_in)
     }
 
     #[allow(clippy::disallowed_methods, reason = "TLS libraries take this variable from the process")]
     fn read_ca_directories(&self) -> Option<TrustStore> {
-        let named = std::env::var_os("SSL_CERT_DIR").filter(|value| !value.is_empty());
-        let directories = named.or_else(|| self.bundle.is_none().then(|| DIRECTORIES.into()))?;
+        let from_env = std::env::var_os("SSL_CERT_DIR").filter(|value| !value.is_empty());
+        let directories = from_env.or_else(|| self.bundle.is_none().then(|| DIRECTORIES.into()))?;
         let entries =
             std::env::split_paths(&directories).filter_map(|path| fs::read_dir(path).ok()).flatten().flatten();
         let files = entries.map(|entry| entry.path()).filter(|path| path.is_file());
@@ -168,7 +170,7 @@ impl SystemVerifier {
 impl ServerCertVerifier for SystemVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp_response: &[u8],
@@ -176,9 +178,11 @@ impl ServerCertVerifier for SystemVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let bundled = self.bundled.get_or_init(|| self.read_ca_bundle());
         let bundled = bundled.as_ref().map_err(|reason| rustls::Error::General(reason.clone()))?;
-        bundled.verify_server_certificate(own, intermediates, name, now).or_else(|error| {
+        bundled.verify_server_certificate(end_entity, intermediates, name, now).or_else(|error| {
             let scattered = self.scattered.get_or_init(|| self.read_ca_directories()).as_ref();
-            scattered.and_then(|trust| trust.verify_server_certificate(own, intermediates, name, now).ok()).ok_or(error)
+            scattered
+                .and_then(|trust| trust.verify_server_certificate(end_entity, intermediates, name, now).ok())
+                .ok_or(error)
         })
     }
 
@@ -224,7 +228,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
     read.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Makes ring the TLS library's default, for code in other crates that asks for one.
+/// Installs ring as the default rustls crypto provider, for crates that rely on the default.
 pub fn install_crypto_provider() {
     // If a provider is already installed, it is the same one: no other is compiled in.
     let _ = CryptoProvider::install_default(ring::default_provider());
@@ -240,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_is_made_with_and_without_files() {
+    fn tls_config_builds_without_certificate_directories() {
         assert!(tls_config_for_host("a.io", &settings(vec!["/nonexistent".into()]), true).is_ok());
         assert!(tls_config_for_host("a.io", &settings(Vec::new()), false).is_ok());
     }
@@ -266,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_certificate_is_named() {
+    fn invalid_per_host_ca_error_names_the_file() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("a.io:5000")).unwrap();
         let path = directory.path().join("a.io:5000/ca.crt");
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_that_is_missing_is_named_at_once_and_a_broken_one_when_it_is_needed() {
+    fn missing_ca_bundle_fails_immediately_and_invalid_bundle_on_first_use() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("bundle.pem");
         let name = path.to_str().unwrap();
