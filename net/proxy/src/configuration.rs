@@ -72,10 +72,10 @@ impl Configuration {
     /// Returns the problems. A certificate that cannot be used leaves the previous one in place.
     pub(crate) fn apply(&mut self, mut update: Update, state: &State) -> Vec<String> {
         if update.complete {
-            let kept: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
+            let retained: BTreeSet<String> = update.put.iter().map(|entry| entry.key()).collect();
             // A new agent may not have resolved the external servers yet.
             let removable = self.entries.iter().filter(|(_, (entry, _))| !matches!(**entry, Entry::ExternalServer(_)));
-            update.remove = removable.map(|(key, _)| key).filter(|key| !kept.contains(*key)).cloned().collect();
+            update.remove = removable.map(|(key, _)| key).filter(|key| !retained.contains(*key)).cloned().collect();
         }
         let (mut problems, mut emptied, mut is_stale) = (Vec::new(), Vec::new(), false);
         let mut outdated_routes = Vec::new();

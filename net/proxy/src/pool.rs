@@ -185,8 +185,9 @@ impl Backend {
     pub(crate) fn reuse(self: &Arc<Self>, kind: Kind, is_repeatable: bool) -> Option<Lease> {
         let mut pool = lock(&self.pool);
         let sender = if kind == Kind::Http2 {
-            let has_room = |sender: &Arc<Http2Connection>| Arc::strong_count(sender) <= sender.max_streams();
-            let (sender, used) = pool.shared.iter_mut().rfind(|(sender, _)| sender.is_open() && has_room(sender))?;
+            let has_capacity = |sender: &Arc<Http2Connection>| Arc::strong_count(sender) <= sender.max_streams();
+            let (sender, used) =
+                pool.shared.iter_mut().rfind(|(sender, _)| sender.is_open() && has_capacity(sender))?;
             *used = Instant::now();
             Sender::Http2(sender.clone())
         } else {

@@ -17,7 +17,7 @@ pub(crate) const BAD_HOST: Refusal =
 
 /// The host that a request names.
 pub(crate) struct Host {
-    /// As the client sent it.
+    /// The header value as the client sent it.
     pub header: HeaderValue,
     /// In lower case, without port, brackets or final dot.
     pub name: String,

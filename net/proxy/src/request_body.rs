@@ -78,7 +78,7 @@ impl RequestBody {
         self.source.is_none().then(|| Self::buffered(self.prefix.clone()))
     }
 
-    /// Limits what is still to be read from the client.
+    /// Limits the remaining bytes to read from the client.
     pub(crate) fn limit(&mut self, bytes: u64) {
         if let Some(source) = &mut self.source {
             source.allowance = source.allowance.min(bytes);

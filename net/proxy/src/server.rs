@@ -35,7 +35,7 @@ pub struct Options {
     pub host_socket: SocketFactory,
     /// For tasks.
     pub task_socket: SocketFactory,
-    /// Its limits.
+    /// The proxy's limits.
     pub limits: Limits,
 }
 

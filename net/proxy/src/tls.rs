@@ -57,12 +57,12 @@ impl Certificates {
 
     fn find(&self, hello: &ClientHello<'_>, local: Option<IpAddr>) -> Option<&Arc<CertifiedKey>> {
         let any = || self.names.get("*");
-        let own = match hello.server_name().map(|name| name.trim_end_matches('.')) {
+        let matching = match hello.server_name().map(|name| name.trim_end_matches('.')) {
             Some(name) => find_by_name(&self.names, name),
             // Clients send no SNI for an address. Behind NAT, the local address is not the one that they used.
             None => local.and_then(|local| self.addresses.get(&local)).or_else(any).or(self.addresses.values().next()),
         };
-        own.or_else(|| self.names.get(FALLBACK_HOST))
+        matching.or_else(|| self.names.get(FALLBACK_HOST))
     }
 }
 

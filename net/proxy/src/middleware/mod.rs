@@ -172,7 +172,7 @@ pub(crate) async fn run<'a>(
     edits: &mut Vec<ResponseEdit<'a>>,
 ) -> Answer {
     for step in steps {
-        let answer = match step {
+        let early_response = match step {
             Step::Allow(list) => access::check_address(list, call),
             Step::AllowedHosts { hosts, headers } => access::check_host(hosts, headers, call),
             Step::RateLimit(limiter) => limiter.check(call),
@@ -219,8 +219,8 @@ pub(crate) async fn run<'a>(
                 None
             }
         };
-        if answer.is_some() {
-            return answer;
+        if early_response.is_some() {
+            return early_response;
         }
     }
     None

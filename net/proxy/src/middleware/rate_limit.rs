@@ -56,8 +56,8 @@ impl RateLimiter {
             buckets.full_at.retain(|_, full_at| *full_at > now);
             buckets.next_sweep = now + SWEEP_INTERVAL;
         }
-        let has_room = buckets.full_at.len() < MAX_CLIENTS || buckets.full_at.contains_key(&client);
-        let full_at = buckets.full_at.entry(if has_room { client } else { SHARED_BUCKET }).or_default();
+        let has_capacity = buckets.full_at.len() < MAX_CLIENTS || buckets.full_at.contains_key(&client);
+        let full_at = buckets.full_at.entry(if has_capacity { client } else { SHARED_BUCKET }).or_default();
         let wait = full_at.saturating_sub(now).saturating_sub(self.interval.saturating_mul(self.burst - 1));
         if !wait.is_zero() {
             return Err(wait);

@@ -65,7 +65,7 @@ fn responses_are_bounded_in_size_and_time() {
 }
 
 #[test]
-fn a_route_of_a_later_release_is_refused_and_the_others_are_kept() {
+fn proxy_update_rejects_only_routes_with_unknown_middleware() {
     let body =
         br#"{"later": 1, "put": [{"Later": {}}, {"Settings": {}}, {"Routes": {"service_id": "a", "service_name": "a",
         "routes": [{"matcher": {}, "middlewares": ["Later"]}, {"matcher": {}}]}}]}"#;

@@ -9,13 +9,13 @@ async fn a_page_replaces_only_the_listed_statuses() {
         "errors status=401,500-599 statusRewrites.501-502=404 service=helper query=/{status}/{originalStatus}?u={url}";
     let proxy = Fixture::new(with_middlewares(&[errors])).await;
     proxy.set_tasks("helper", &[echo("pages").await]);
-    for (answer, expected) in [
+    for (task_response, expected) in [
         ("404 Not Found", [" 404 ", "original", "!pages"]),
         ("501 No", [" 404 ", "GET /404/501?u=http%3A%2F%2Fa.test%2F ", "!original"]),
         ("401 No\r\nWWW-Authenticate: Basic", ["Authenticate: Basic", "cookie=a", "!if-none-match"]),
     ] {
-        let answer = format!("{answer}\r\n\r\noriginal");
-        check(&proxy.answered_by("web", "Cookie: a\r\nIf-None-Match: *\r\n", &answer).await, &expected);
+        let task_response = format!("{task_response}\r\n\r\noriginal");
+        check(&proxy.answered_by("web", "Cookie: a\r\nIf-None-Match: *\r\n", &task_response).await, &expected);
     }
 }
 
@@ -45,9 +45,9 @@ async fn the_original_response_decides_whether_a_page_is_cached() {
     let page =
         "HTTP/1.1 200 Fine\r\nCache-Control: max-age=99\r\nCDN-Cache-Control: max-age=99\r\nETag: static\r\n\r\npage";
     for original in ["", "Cache-Control: private\r\n", "Vary: Cookie\r\n"] {
-        let answer = format!("404 No\r\n{original}\r\n");
+        let task_response = format!("404 No\r\n{original}\r\n");
         let serve = async { write(&mut accept(&pages).await.0, page).await };
-        let (response, ()) = tokio::join!(proxy.answered_by("web", "", &answer), serve);
+        let (response, ()) = tokio::join!(proxy.answered_by("web", "", &task_response), serve);
         check(&response, &[" 404 Not Found", "page", original, "!max-age", "!static"]);
     }
 }

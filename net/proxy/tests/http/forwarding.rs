@@ -95,7 +95,7 @@ async fn a_removed_task_finishes_its_requests_and_loses_its_connections() {
 }
 
 #[tokio::test]
-async fn bodies_stream_both_ways_and_a_cut_response_stays_incomplete() {
+async fn proxy_streams_bodies_and_truncated_response_stays_incomplete() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;
     let mut client =
@@ -173,8 +173,8 @@ async fn a_client_that_leaves_cancels_its_request() {
 #[tokio::test]
 async fn connections_survive_changes_and_retirement() {
     let proxy = Fixture::new([route("a.test", [])]).await;
-    let mut kept = proxy.open(GET).await;
-    read_until(&mut kept, "\n\n").await;
+    let mut persistent = proxy.open(GET).await;
+    read_until(&mut persistent, "\n\n").await;
     let task = proxy.become_task("web").await;
     let mut client = proxy.open(UPGRADE).await;
     let (mut server, head) = accept(&task).await;
@@ -184,8 +184,8 @@ async fn connections_survive_changes_and_retirement() {
 
     proxy.proxy.apply(Update { complete: true, ..Update::default() });
     proxy.proxy.retire();
-    write(&mut kept, GET).await;
-    check(&read_to_end(&mut kept).await, &["404 Not", "Connection: close"]);
+    write(&mut persistent, GET).await;
+    check(&read_to_end(&mut persistent).await, &["404 Not", "Connection: close"]);
     write(&mut client, "ping").await;
     read_until(&mut server, "ping").await;
     assert!(!proxy.serving.is_finished());

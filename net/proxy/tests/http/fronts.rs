@@ -104,7 +104,7 @@ async fn only_a_trusted_front_can_set_forwarding_headers() {
 }
 
 #[tokio::test]
-async fn each_request_of_a_connection_has_its_own_client() {
+async fn forwarded_client_address_is_resolved_per_request() {
     let proxy = behind_front(&["a.test:80,allow=203.0.113.0/24,rate-limit=1/h,sticky"], &[]).await;
     let mut stream = proxy.open("").await;
     for (client, expected) in
@@ -145,7 +145,7 @@ async fn forwarded_https_avoids_the_protection_of_neither_entrypoint() {
 }
 
 #[tokio::test]
-async fn the_health_path_is_answered_for_any_host_and_for_none() {
+async fn proxy_health_path_is_served_with_any_or_no_host_header() {
     let proxy = behind_front(&["a.test:80,allow=192.0.2.1"], &[]).await;
     trust(&proxy, "", "");
     for url in ["a.test/ping", "10.0.0.1/ping?probe"] {

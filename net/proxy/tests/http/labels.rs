@@ -41,10 +41,10 @@ pub(crate) fn with_middlewares(middlewares: &[&str]) -> Vec<Route> {
 }
 
 impl Fixture {
-    /// The response to a GET of `a.test`, if `service` sends `answer` after the version, and closes the connection.
-    pub(crate) async fn answered_by(&self, service: &str, headers: &str, answer: &str) -> String {
+    /// The response to a GET of `a.test`, if `service` sends `task_response` after the version, and closes the connection.
+    pub(crate) async fn answered_by(&self, service: &str, headers: &str, task_response: &str) -> String {
         let task = self.become_task(service).await;
-        let serve = async { write(&mut accept(&task).await.0, format!("HTTP/1.1 {answer}")).await };
+        let serve = async { write(&mut accept(&task).await.0, format!("HTTP/1.1 {task_response}")).await };
         tokio::join!(self.get("a.test", headers), serve).0
     }
 }

@@ -80,7 +80,7 @@ async fn no_spelling_avoids_a_negated_or_combined_path() {
 }
 
 #[tokio::test]
-async fn a_task_can_receive_its_own_address_as_the_host() {
+async fn task_as_host_route_sends_task_address_in_host_header() {
     let proxy = Fixture::new([Route { task_as_host: true, ..route("a.test", []) }]).await;
     check(&proxy.get("a.test", "").await, &["\nhost=127.0.0.1:", "x-forwarded-host=a.test"]);
 }

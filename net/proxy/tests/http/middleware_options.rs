@@ -38,7 +38,7 @@ async fn an_ip_strategy_reads_only_the_header_of_a_trusted_front() {
 }
 
 #[tokio::test]
-async fn each_source_has_its_own_rate() {
+async fn rate_limit_has_separate_bucket_per_source_criterion() {
     for (criterion, name, values) in [
         ("", "X-Forwarded-For", ["fd00::1", "fd00::2", "fd00:0:0:1::1"]),
         ("sourceCriterion.ipStrategy.ipv6Subnet=32", "X-Forwarded-For", ["fd00::1", "fd00:0:1::1", "fd00:1::1"]),
@@ -135,7 +135,7 @@ async fn only_a_missing_content_type_is_detected() {
 #[tokio::test]
 async fn an_authentication_response_is_used_as_the_options_select() {
     let success = "200 OK\r\nX-Auth-User: ann\r\nSet-Cookie: id=1\r\nSet-Cookie: other=2\r\n\r\nbody";
-    for (option, answer, expected) in [
+    for (option, auth_response, expected) in [
         ("authResponseHeadersRegex=^X-Auth-", success, &["x-auth-user=ann", "!forged", "!id=1"][..]),
         ("addAuthCookiesToResponse=id", success, &["Set-Cookie: id=1", "!other"]),
         ("maxResponseBodySize=3", success, &[" 401 ", "!task"]),
@@ -144,12 +144,15 @@ async fn an_authentication_response_is_used_as_the_options_select() {
         ("authSigninURL=https://b.test/", "403 No\r\n\r\n", &[" 403 "]),
     ] {
         let proxy = proxy_with(&format!("forwardauth address=http://helper {option}")).await;
-        check(&proxy.answered_by("helper", "X-Auth-Role: forged\r\nX_Auth_Group: forged\r\n", answer).await, expected);
+        check(
+            &proxy.answered_by("helper", "X-Auth-Role: forged\r\nX_Auth_Group: forged\r\n", auth_response).await,
+            expected,
+        );
     }
 }
 
 #[tokio::test]
-async fn a_relative_redirect_leads_to_the_external_authentication_server() {
+async fn forward_auth_relative_redirect_resolves_against_auth_server() {
     for (preserves, expected) in [(false, "Location: http://auth.test/a/login\r"), (true, "Location: login\r")] {
         let url = "http://auth.test/a/verify".to_owned();
         let proxy = proxy_with(&format!("forwardauth address={url} preserveLocationHeader={preserves}")).await;

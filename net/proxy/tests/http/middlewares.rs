@@ -114,7 +114,7 @@ async fn forward_auth_admits_only_after_a_success() {
     let proxy = Fixture::new([route("a.test", [Middleware::ForwardAuth(auth)])]).await;
     check(&proxy.get("a.test", "").await, &["502 Bad", "authentication server"]);
     let task = proxy.become_task("auth").await;
-    for (answer, expected) in [
+    for (auth_response, expected) in [
         ("302 Found\r\nLocation: /login", &["302 Found", "Location: /login", "!task"][..]),
         ("200 OK\r\nRemote-User: ops\r\nOther: x", &["remote-user=ops\n", "\n\nbody", "!forged", "!other"]),
         ("nonsense", &["502 Bad"]),
@@ -127,7 +127,7 @@ async fn forward_auth_admits_only_after_a_success() {
             &head,
             &["GET /verify?rd=x ", "\nHost: auth", "-Host: a.test", "-Method: POST", "-Uri: /x?q", "!Content-Length"],
         );
-        write(&mut server, format!("HTTP/1.1 {answer}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")).await;
+        write(&mut server, format!("HTTP/1.1 {auth_response}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")).await;
         check(&read_to_end(&mut client).await, expected);
     }
 }

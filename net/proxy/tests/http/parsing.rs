@@ -24,7 +24,7 @@ async fn unusual_targets_reach_the_task_and_bodies_stay_unchanged() {
 }
 
 #[tokio::test]
-async fn escaping_does_not_lead_past_a_protected_route() {
+async fn path_escaping_does_not_bypass_protected_route() {
     let closed = |name| route(name, [Middleware::Allow(vec![])]);
     let proxy = Fixture::new([route("a.test", []), closed("a.test/a`"), closed("a.test/b%3C")]).await;
     check(&proxy.get("a.test/a`", "").await, &["400 Bad"]);
@@ -55,7 +55,7 @@ async fn an_absolute_target_overrules_the_host_header() {
 }
 
 #[tokio::test]
-async fn the_proxy_answers_options_for_the_whole_server() {
+async fn proxy_handles_options_asterisk_itself() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     check(&proxy.send("OPTIONS * HTTP/1.0\r\n\r\n").await, &["200 OK", "Content-Length: 0"]);
     check(&proxy.send("OPTIONS * HTTP/1.0\r\nHost: a.test\r\n\r\n").await, &["200 OK", "!task one"]);

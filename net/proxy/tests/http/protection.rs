@@ -165,14 +165,14 @@ async fn limits_apply_to_every_spelling_and_scheme() {
 #[tokio::test]
 async fn a_removed_route_is_not_left_to_a_weaker_one() {
     let admin = "web;password;;PathPrefix(`/admin/`)";
-    for (kept, removed, expected) in [
+    for (remaining, removed, expected) in [
         (&["web;local;;Host(`a.test`)"][..], admin, "/=200 /admin/=503 /admin=503 /ADMIN/=400"),
         (&["web;password;;Host(`a.test`)"], admin, "/admin/=401"),
         (&["web;;;Host(`a.test`)"], "websecure;password;;Host(`a.test`)", "/=503"),
         (&["web;;;Host(`a.test`)", admin], "web;;;Host(`b.test`)", "/admin/=401 /admin=401"),
     ] {
-        let proxy = Fixture::new(routers(&[kept, &[removed]].concat())).await;
-        proxy.set_routes(routers(kept));
+        let proxy = Fixture::new(routers(&[remaining, &[removed]].concat())).await;
+        proxy.set_routes(routers(remaining));
         assert_statuses(&proxy, expected, removed).await;
     }
 }

@@ -53,7 +53,7 @@ fn verified(host: &str, name: &str, roots_pem: String) -> Route {
 }
 
 #[tokio::test]
-async fn each_route_verifies_a_shared_task_by_its_own_options() {
+async fn task_tls_verification_is_per_route_for_shared_task() {
     let (ca, key) = (authority(), KeyPair::generate().unwrap());
     let mut parameters = CertificateParams::new(["task.test".to_owned()]).unwrap();
     let valid = parameters.signed_by(&key, &ca).unwrap();

@@ -60,7 +60,7 @@ async fn the_certificate_is_chosen_by_name_and_survives_an_invalid_update() {
 }
 
 #[tokio::test]
-async fn challenges_are_answered_before_any_route() {
+async fn acme_challenges_take_precedence_over_routes() {
     let proxy = Fixture::new([route("a.test", [Middleware::Allow(vec![])])]).await;
     let response = ChallengeResponse::Http { token: "t".into(), key_authorization: "t.key".into() };
     proxy.put(Entry::Challenge(Challenge { host: "a.test".into(), response }));
