@@ -14,7 +14,7 @@ const REGEX_MEMORY_MAX: usize = 2 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
-    /// What is tested.
+    /// The test applied to the request.
     pub test: RequestTest,
     /// The request must fail the test.
     pub negated: bool,

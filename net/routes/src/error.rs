@@ -11,8 +11,8 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
     /// Prefixes the message with where the error is.
-    pub(crate) fn context(self, place: impl Display) -> Self {
-        Self(format!("{place}: {self}"))
+    pub(crate) fn context(self, location: impl Display) -> Self {
+        Self(format!("{location}: {self}"))
     }
 
     /// The distinct messages in one line; `None` without errors.

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-/// Decodes escaped unreserved characters, upper-cases other escapes, escapes a stray `%` and what is not visible ASCII, resolves dot
-/// segments and merges slashes. `%2F` stays escaped. Text that does not start with a slash, such as `*`, is returned as it is.
+/// Decodes escaped unreserved characters, upper-cases other escapes, escapes a stray `%` and bytes outside visible ASCII, resolves dot
+/// segments and merges slashes. `%2F` stays escaped. Text that does not start with a slash, such as `*`, is returned unchanged.
 pub fn normalize_path(path: &str) -> Cow<'_, str> {
     let may_change = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%' | ..=b' ' | 0x7f..]);
     if !path.starts_with('/') || !path.as_bytes().windows(2).any(may_change) {

@@ -295,9 +295,10 @@ fn is_restricted(route: &Route) -> bool {
 }
 
 fn port_uses(route: &Route, public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
-    let own = route.target.as_ref().map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public }));
+    let target_use =
+        route.target.as_ref().map(|it| (it, PortUse { port: it.port, route: route.matcher.to_string(), public }));
     route
         .helper_targets()
         .map(|(purpose, it)| (it, PortUse { port: it.port, route: format!("{purpose}:{}", it.port), public: false }))
-        .chain(own)
+        .chain(target_use)
 }

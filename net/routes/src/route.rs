@@ -137,7 +137,7 @@ pub enum Protocol {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StickyCookie {
-    /// Its name.
+    /// The cookie's name.
     pub name: String,
     /// Its attributes, as `Path=/; HttpOnly`. The proxy adds `Secure` over HTTPS.
     pub attributes: String,
@@ -159,7 +159,7 @@ pub enum Middleware {
     ForwardAuth(ForwardAuth),
     /// Answers with a redirect.
     Redirect {
-        /// Where to.
+        /// The redirect target.
         to: Redirect,
         /// 301 or 308 instead of 302 or 307.
         permanent: bool,
@@ -307,7 +307,7 @@ pub enum Redirect {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rewrite {
-    /// What is replaced.
+    /// The pattern to replace.
     pub regex: String,
     /// By what; `$1` and `${name}` are groups.
     pub replacement: String,
@@ -317,7 +317,7 @@ pub struct Rewrite {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Headers {
-    /// Of the request.
+    /// The request headers.
     pub request: Vec<(String, String)>,
     /// Of the response.
     pub response: Vec<(String, String)>,

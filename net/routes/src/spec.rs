@@ -107,8 +107,8 @@ impl RouteSpec {
         }
     }
 
-    fn all(&self, wanted: &'static str) -> impl Iterator<Item = &str> {
-        self.options.iter().filter(move |(name, _)| *name == wanted).map(|(_, value)| value.as_str())
+    fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        self.options.iter().filter(move |(name, _)| *name == key).map(|(_, value)| value.as_str())
     }
 
     fn get(&self, name: &'static str) -> Option<&str> {
@@ -124,18 +124,18 @@ impl RouteSpec {
     }
 
     /// Checks each option on its own.
-    fn normalize(given: &[(String, String)]) -> Result<Self> {
-        if given.len() > OPTIONS_MAX {
+    fn normalize(input: &[(String, String)]) -> Result<Self> {
+        if input.len() > OPTIONS_MAX {
             bail!("a route is limited to {OPTIONS_MAX} options");
         }
         if let Some((name, _)) =
-            given.iter().find(|(name, _)| !OPTIONS.iter().any(|known| known.eq_ignore_ascii_case(name)))
+            input.iter().find(|(name, _)| !OPTIONS.iter().any(|option_name| option_name.eq_ignore_ascii_case(name)))
         {
             return Err(unknown_option(name));
         }
         let mut options = Vec::new();
         for name in OPTIONS {
-            for (index, (_, value)) in given.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name)).enumerate() {
+            for (index, (_, value)) in input.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name)).enumerate() {
                 if index > 0 && !REPEATABLE.contains(&name) {
                     bail!("the route option {name} is given twice");
                 }

@@ -253,7 +253,7 @@ fn a_rule_is_read_in_one_syntax_and_ambiguous_hosts_are_blocked() {
 }
 
 #[test]
-fn a_router_on_both_entrypoints_asks_for_credentials_over_https_only() {
+fn traefik_router_on_both_entrypoints_prompts_for_auth_over_https_only() {
     for (middlewares, expected) in [
         ("basic", Schemes::Https),
         ("sso", Schemes::Https),

@@ -170,7 +170,7 @@ fn options_that_require_client_certificates_block_the_whole_host() {
 }
 
 #[test]
-fn a_task_certificate_is_verified_unless_a_transport_says_otherwise() {
+fn traefik_task_tls_is_verified_unless_insecure_skip_verify_is_set() {
     let files = "http.serversTransports.lax.insecureSkipVerify=true; http.serversTransports.strict.serverName=a";
     let global = "serversTransport.insecureSkipVerify=true";
     for (fixed, labels, skips) in [
@@ -213,7 +213,7 @@ fn a_name_is_ordered_only_if_a_router_names_a_resolver() {
 }
 
 #[test]
-fn a_router_without_host_or_tls_serves_http_unless_it_asks_for_credentials() {
+fn traefik_router_without_host_or_tls_serves_http_unless_it_has_auth() {
     for (labels, expected) in [("", "Both:*/a"), ("R.r.tls=true", "Https:*/a"), ("R.r.middlewares=m", "Https:*/a")] {
         let labels = format!("R.r.rule=PathPrefix(`/a`); M.m.basicauth.users={USER}; {labels}");
         assert_eq!(summary(&resolve("", "", &labels)), expected);

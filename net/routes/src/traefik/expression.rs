@@ -62,10 +62,10 @@ impl<T: Logic, F: FnMut(&str, &[String]) -> Result<T>> Parser<'_, F> {
         if self.accept(token) { Ok(()) } else { Err(self.expected(&format!("{token:?}"))) }
     }
 
-    fn expected(&self, what: &str) -> Error {
+    fn expected(&self, token: &str) -> Error {
         match self.rest {
-            "" => error!("expected {what} at the end of the rule"),
-            rest => error!("expected {what} at {:?}", ellipsis(rest, 30)),
+            "" => error!("expected {token} at the end of the rule"),
+            rest => error!("expected {token} at {:?}", ellipsis(rest, 30)),
         }
     }
 

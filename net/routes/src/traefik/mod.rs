@@ -81,7 +81,7 @@ pub(crate) fn read_labels(service: &ServiceInput<'_>, config: &TraefikConfig, de
         declaration.v1_restriction = Some(SupersededFrontends::new(v1::read(service, labels, config), error));
     }
     if let Err(error) = valid {
-        // It cannot be told which router or middleware the label was meant for.
+        // It is unknown which router or middleware the invalid label belongs to.
         if routers.is_empty() {
             declaration.differences.push(Difference::new(Severity::Refused, LABELS, &error));
             declaration.problems.push(("labels".to_owned(), error.to_string()));

@@ -17,7 +17,7 @@ pub(super) struct Router {
     pub(super) name: String,
     pub(super) matchers: Vec<Matcher>,
     pub(super) priority: i64,
-    /// In lower case.
+    /// Entrypoint names, in lower case.
     pub(super) entrypoints: Vec<String>,
     pub(super) errors: Vec<Error>,
     /// It has no rule, but an unknown label that may be meant as one. It cannot block its requests, so other routers must.
