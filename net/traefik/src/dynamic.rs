@@ -102,7 +102,7 @@ impl Merged {
                 repeated.insert(parts.join("."));
             }
         }
-        // Traefik tells names apart by case, so skep cannot be sure that it would choose the same one.
+        // Traefik's names are case-sensitive, so skep cannot be sure to choose the same definition.
         for (name, first) in self.origins.iter().filter(|(name, _)| repeated.contains(*name)) {
             report.add_unread(path, format!("{name} is also defined in {first}: rename or remove one"));
         }

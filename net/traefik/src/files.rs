@@ -10,14 +10,14 @@ pub enum Entry {
     File(Vec<u8>),
     /// The names in a directory.
     Directory(BTreeSet<String>),
-    /// Nothing.
+    /// The path does not exist.
     Missing,
 }
 
 /// Reads a path, or says why it cannot.
 pub type Reader<'a> = &'a dyn Fn(&str) -> Result<Entry, String>;
 
-/// Reads a path of a service's container. What is not mounted counts as missing, although the image may have it.
+/// Reads a path in a service's container. A path that is not mounted counts as missing, although the image may have it.
 pub(crate) fn read_in_container(service: &Service, host: Reader<'_>, path: &str) -> Result<Entry, String> {
     let full = if path.starts_with('/') { path.to_owned() } else { format!("{}/{path}", service.directory) };
     let path = segments(&full);
@@ -36,11 +36,11 @@ pub(crate) fn read_in_container(service: &Service, host: Reader<'_>, path: &str)
         }
         _ => Entry::Missing,
     };
-    let below: BTreeSet<_> =
+    let child_mounts: BTreeSet<_> =
         mounts().filter_map(|(target, _)| Some((*target.strip_prefix(&path[..])?.first()?).to_owned())).collect();
     Ok(match entry {
-        Entry::Directory(names) => Entry::Directory(&names | &below),
-        Entry::Missing if !below.is_empty() => Entry::Directory(below),
+        Entry::Directory(names) => Entry::Directory(&names | &child_mounts),
+        Entry::Missing if !child_mounts.is_empty() => Entry::Directory(child_mounts),
         entry => entry,
     })
 }

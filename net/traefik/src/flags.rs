@@ -73,6 +73,7 @@ pub(crate) fn uses_dns_challenge(options: &Options) -> bool {
 }
 
 fn suggest_acme(options: &Options, report: &mut Report) {
+    // A swarm has one ACME account, so the account flags come from the first resolver; staging resolvers sort last.
     let mut sections = Vec::new();
     for resolver in children(options, "certificatesresolvers").iter().map(|it| format!("certificatesresolvers.{it}")) {
         match format!("{resolver}.acme") {

@@ -187,7 +187,7 @@ fn dynamic_files_use_the_variables_of_traefiks_service() {
 }
 
 #[test]
-fn labels_of_traefiks_own_service_get_a_warning() {
+fn labels_on_the_traefik_service_itself_get_a_warning() {
     let edge = Service { labels: options("traefik.http.middlewares.zip.compress=true"), ..traefik(FLAGS, &[]) };
     assert_reported(&run(&[edge]).0, "end with Traefik's service");
 }
