@@ -62,7 +62,7 @@ impl From<ErrorKind> for Failure {
 
 impl From<JsonRejection> for Failure {
     fn from(rejection: JsonRejection) -> Self {
-        // Docker has no other status for a body that it cannot read.
+        // Docker responds with 400 to any body that it cannot parse.
         let status = match rejection.status() {
             StatusCode::PAYLOAD_TOO_LARGE => StatusCode::PAYLOAD_TOO_LARGE,
             _ => StatusCode::BAD_REQUEST,

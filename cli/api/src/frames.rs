@@ -19,7 +19,7 @@ pub(crate) enum Channel {
     Failure = 3,
 }
 
-/// How outputs are sent.
+/// How stdout and stderr are encoded on the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Framing {
     /// Unframed: a terminal has a single output stream.
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_says_whose_it_is_and_how_long() {
+    fn multiplexed_frame_has_stream_and_length_header_and_raw_has_none() {
         assert_eq!(&Framing::Multiplexed.encode_frame(Channel::Stderr, b"abc")[..], b"\x02\0\0\0\0\0\0\x03abc");
         assert_eq!(&Framing::Raw.encode_frame(Channel::Stderr, b"abc")[..], b"abc");
     }

@@ -25,9 +25,9 @@ use crate::query;
 use crate::serve::tests::node;
 use skep_test_support::fuzz_json;
 
-/// What no answer takes.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// As docker's client asks for a container, with a bit of everything.
+/// Timeout for each response.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A container create request as the docker CLI sends it, with a wide range of fields.
 const CONTAINER: &str = r#"{
     "Hostname": "h", "Domainname": "d", "User": "1:2", "AttachStdout": true, "Tty": false, "Env": ["A=b"],
     "Cmd": ["sh", "-c", "true"], "Entrypoint": ["/bin/sh"], "Image": "sound", "Volumes": {"/v": {}}, "WorkingDir": "/w",
@@ -49,7 +49,7 @@ const CONTAINER: &str = r#"{
     },
     "NetworkingConfig": {"EndpointsConfig": {"none": {"IPAMConfig": null, "DriverOpts": null}}}
 }"#;
-/// And for a service.
+/// The equivalent request for a service.
 const SERVICE: &str = r#"{
     "Name": "web", "Labels": {"a": "b"},
     "TaskTemplate": {
@@ -79,53 +79,54 @@ const SERVICE: &str = r#"{
     "EndpointSpec": {"Mode": "vip", "Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishMode": "ingress"}]}
 }"#;
 
-/// Shows many spoiled bodies to `answer`, which says with which status they are answered.
+/// Passes many mutated bodies to `respond`, which returns the response status for each.
 #[track_caller]
-fn each(sound: &Value, answer: impl AsyncFn(Value) -> StatusCode) {
+fn each(valid: &Value, respond: impl AsyncFn(Value) -> StatusCode) {
     let runtime = Runtime::new().unwrap();
-    fuzz_json::each(sound, |body| {
-        let status = runtime.block_on(async { timeout(PATIENCE, answer(body)).await.unwrap() });
+    fuzz_json::each(valid, |body| {
+        let status = runtime.block_on(async { timeout(TIMEOUT, respond(body)).await.unwrap() });
         let is_refused = status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED;
         assert!(is_refused || status == StatusCode::CREATED, "{status}");
     });
 }
 
-async fn ask(router: &Router, method: Method, address: &str, body: &Value) -> (StatusCode, Value) {
+async fn send_request(router: &Router, method: Method, address: &str, body: &Value) -> (StatusCode, Value) {
     let request = Request::builder().method(method).uri(address).body(Body::from(body.to_string())).unwrap();
-    let answer = router.clone().oneshot(request).await.unwrap();
-    let status = answer.status();
-    let said = answer.into_body().collect().await.unwrap().to_bytes();
-    (status, serde_json::from_slice(&said).unwrap_or_default())
+    let response = router.clone().oneshot(request).await.unwrap();
+    let status = response.status();
+    let response_body = response.into_body().collect().await.unwrap().to_bytes();
+    (status, serde_json::from_slice(&response_body).unwrap_or_default())
 }
 
-/// Makes a container, and removes it again.
+/// Creates a container, then removes it.
 async fn make(router: &Router, body: &Value) -> StatusCode {
-    let (status, made) = ask(router, Method::POST, "/containers/create", body).await;
-    if let Some(id) = made["Id"].as_str() {
-        let removed = ask(router, Method::DELETE, &format!("/containers/{id}?force=1&v=1"), &Value::Null).await;
+    let (status, created) = send_request(router, Method::POST, "/containers/create", body).await;
+    if let Some(id) = created["Id"].as_str() {
+        let removed =
+            send_request(router, Method::DELETE, &format!("/containers/{id}?force=1&v=1"), &Value::Null).await;
         assert_eq!(removed.0, StatusCode::NO_CONTENT, "{}", removed.1);
     }
     status
 }
 
 #[test]
-fn a_hostile_container_is_made_or_refused() {
+fn hostile_container_create_body_is_accepted_or_rejected_cleanly() {
     let directory = tempfile::tempdir().unwrap();
     let node = node(directory.path());
-    let sound: Value = serde_json::from_str(CONTAINER).unwrap();
-    // Who is not root is refused everything.
+    let valid: Value = serde_json::from_str(CONTAINER).unwrap();
+    // Without root, the engine rejects every request.
     let is_root = node.engine.require_root().is_ok();
     if is_root {
         let image = ImportImage { reference: Some("sound".parse().unwrap()), ..ImportImage::default() };
         node.engine.import_image(&image, &mut &[0_u8; 1024][..]).unwrap();
     }
     let router = crate::build_api_router(node);
-    let made = Runtime::new().unwrap().block_on(make(&router, &sound));
-    assert_eq!(made == StatusCode::CREATED, is_root, "{made}");
-    each(&sound, async |body| make(&router, &body).await);
+    let status = Runtime::new().unwrap().block_on(make(&router, &valid));
+    assert_eq!(status == StatusCode::CREATED, is_root, "{status}");
+    each(&valid, async |body| make(&router, &body).await);
 }
 
-/// Everything that is decided before the managers are asked.
+/// Runs all the validation that precedes the request to the managers.
 async fn check(body: Value) -> Result<()> {
     let request = Request::new(Body::from(body.to_string()));
     let query::Body(spec) = query::Body::<ServiceSpec>::from_request(request, &()).await?;
@@ -133,10 +134,10 @@ async fn check(body: Value) -> Result<()> {
 }
 
 #[test]
-fn a_hostile_service_is_sound_or_refused() {
-    let sound: Value = serde_json::from_str(SERVICE).unwrap();
-    Runtime::new().unwrap().block_on(check(sound.clone())).unwrap();
-    each(&sound, async |body| match check(body).await {
+fn hostile_service_create_body_is_accepted_or_rejected_cleanly() {
+    let valid: Value = serde_json::from_str(SERVICE).unwrap();
+    Runtime::new().unwrap().block_on(check(valid.clone())).unwrap();
+    each(&valid, async |body| match check(body).await {
         Ok(()) => StatusCode::CREATED,
         Err(failure) => failure.into_response().status(),
     });

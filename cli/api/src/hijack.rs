@@ -36,7 +36,7 @@ type ClientWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// A request whose connection is taken over for a process's input and output.
 pub(crate) struct Hijack {
-    asks_for_upgrade: bool,
+    upgrade_requested: bool,
 }
 
 /// A response extension that tells the server to hand over the connection instead of sending the response.
@@ -49,13 +49,13 @@ impl ConnectionClaim {
     /// socket.
     pub(crate) fn transfer_connection(
         &self,
-        ahead: Bytes,
+        buffered: Bytes,
         local: Option<OwnedFd>,
         connection: impl AsyncRead + AsyncWrite + Send + 'static,
     ) {
-        let (typed, shown) = tokio::io::split(connection);
+        let (reader, writer) = tokio::io::split(connection);
         // If the receiver is gone, the connection is closed.
-        self.0.try_send((Box::new(Cursor::new(ahead).chain(typed)), Box::new(shown), local)).ok();
+        self.0.try_send((Box::new(Cursor::new(buffered).chain(reader)), Box::new(writer), local)).ok();
     }
 }
 
@@ -65,8 +65,8 @@ impl Hijack {
     /// # Errors
     /// The body cannot be read or parsed.
     pub(crate) async fn read_request<T: FromRequest<(), Rejection = Failure>>(request: Request) -> Result<(Self, T)> {
-        let asks_for_upgrade = request.headers().contains_key(header::UPGRADE);
-        Ok((Self { asks_for_upgrade }, T::from_request(request, &()).await?))
+        let upgrade_requested = request.headers().contains_key(header::UPGRADE);
+        Ok((Self { upgrade_requested }, T::from_request(request, &()).await?))
     }
 
     /// Responds and hijacks the connection. `session` receives the client's input and returns the output stream; the
@@ -82,28 +82,28 @@ impl Hijack {
         S: Stream<Item = io::Result<Bytes>> + Send + 'static,
     {
         let head = self.response_head(content_type);
-        let (claim, mut settled) = mpsc::channel(1);
+        let (claim, mut connection_rx) = mpsc::channel(1);
         tokio::spawn(async move {
-            let Some((typed, mut shown, local)) = settled.recv().await else {
+            let Some((reader, mut writer, local)) = connection_rx.recv().await else {
                 return tracing::debug!("client disconnected before the connection was hijacked");
             };
-            let pieces = Box::pin(session(typed));
+            let pieces = Box::pin(session(reader));
             let connected = async {
-                send_response_head(&head, &mut shown, local).await?;
-                write_output(pieces, shown, LIVENESS_PROBE_INTERVAL).await
+                send_response_head(&head, &mut writer, local).await?;
+                write_output(pieces, writer, LIVENESS_PROBE_INTERVAL).await
             };
             if let Err(error) = connected.await {
                 tracing::debug!(%error, "hijacked connection closed");
             }
         });
-        let mut answer = Response::new(Body::empty());
-        answer.extensions_mut().insert(ConnectionClaim(claim));
-        answer
+        let mut response = Response::new(Body::empty());
+        response.extensions_mut().insert(ConnectionClaim(claim));
+        response
     }
 
     /// The response headers as Docker writes them. Without an upgrade, the content type is always the raw stream.
     fn response_head(&self, content_type: &str) -> String {
-        match self.asks_for_upgrade {
+        match self.upgrade_requested {
             true => format!(
                 "HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
             ),
@@ -114,11 +114,11 @@ impl Hijack {
 
 /// Sends the response headers and, on a Unix socket, waits until the client has read them. docker-py discards data that
 /// arrives with the headers, which may be the process's entire output.
-async fn send_response_head(head: &str, shown: &mut ClientWriter, local: Option<OwnedFd>) -> io::Result<()> {
+async fn send_response_head(head: &str, writer: &mut ClientWriter, local: Option<OwnedFd>) -> io::Result<()> {
     let socket = local.and_then(|socket| UnixStream::from_std(socket.into()).ok());
     wait_for_write_event(socket.as_ref()).await;
-    shown.write_all(head.as_bytes()).await?;
-    shown.flush().await?;
+    writer.write_all(head.as_bytes()).await?;
+    writer.flush().await?;
     wait_for_write_event(socket.as_ref()).await;
     Ok(())
 }
@@ -141,22 +141,22 @@ async fn wait_for_write_event(socket: Option<&UnixStream>) {
 /// Writes output to the client until the stream ends or the client disconnects.
 pub(crate) async fn write_output<S>(
     mut pieces: S,
-    mut shown: impl AsyncWrite + Unpin,
-    look_again: Duration,
+    mut writer: impl AsyncWrite + Unpin,
+    probe_interval: Duration,
 ) -> io::Result<()>
 where
     S: Stream<Item = io::Result<Bytes>> + Unpin,
 {
     loop {
         // Cancel safe: a chunk is either received whole or stays in the stream.
-        match timeout(look_again, pieces.next()).await {
-            Ok(Some(piece)) => shown.write_all(&piece?).await?,
-            Ok(None) => return shown.shutdown().await,
+        match timeout(probe_interval, pieces.next()).await {
+            Ok(Some(piece)) => writer.write_all(&piece?).await?,
+            Ok(None) => return writer.shutdown().await,
             // An empty write fails if the peer has disconnected, but not if it has only closed its write half. With
             // TLS, it is the flush that reaches the socket.
             Err(_) => {
-                shown.write(b"").await.map(drop)?;
-                shown.flush().await?;
+                writer.write(b"").await.map(drop)?;
+                writer.flush().await?;
             }
         }
     }
@@ -170,17 +170,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_says_no_more_is_shown_the_rest_and_who_hangs_up_is_noticed_in_silence() {
-        let moment = Duration::from_millis(1);
-        let (near, mut far) = UnixStream::pair().unwrap();
-        far.shutdown().await.unwrap();
-        let (said, mut heard) = (stream::iter([Ok(Bytes::from("rest"))]), String::new());
-        let (shown, read) = tokio::join!(write_output(said, near, moment), far.read_to_string(&mut heard));
-        shown.unwrap();
+    async fn hijacked_output_survives_half_close_and_detects_idle_disconnect() {
+        let probe_interval = Duration::from_millis(1);
+        let (server, mut client) = UnixStream::pair().unwrap();
+        client.shutdown().await.unwrap();
+        let (output, mut received) = (stream::iter([Ok(Bytes::from("rest"))]), String::new());
+        let (written, read) =
+            tokio::join!(write_output(output, server, probe_interval), client.read_to_string(&mut received));
+        written.unwrap();
         read.unwrap();
-        assert_eq!(heard, "rest");
-        let (near, far) = UnixStream::pair().unwrap();
-        drop(far);
-        assert_eq!(write_output(stream::pending(), near, moment).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(received, "rest");
+        let (server, client) = UnixStream::pair().unwrap();
+        drop(client);
+        assert_eq!(
+            write_output(stream::pending(), server, probe_interval).await.unwrap_err().kind(),
+            io::ErrorKind::BrokenPipe
+        );
     }
 }

@@ -66,7 +66,7 @@ async fn dispatch_distribution(State(node): State<Node>, Path(address): Path<Str
 
 /// Splits a path into the image name, if any, and the action.
 fn split_name_and_action(address: &str) -> (Option<&str>, &str) {
-    address.rsplit_once('/').map_or((None, address), |(name, asked)| (Some(name), asked))
+    address.rsplit_once('/').map_or((None, address), |(name, action)| (Some(name), action))
 }
 
 /// The image name in the request path.
@@ -96,17 +96,17 @@ struct CreateParams {
     platform: Option<String>,
 }
 
-/// A pull, or an import.
+/// Pulls or imports an image, depending on the query parameters.
 async fn pull_or_import_image(
     State(node): State<Node>,
-    Query(asked): Query<CreateParams>,
+    Query(params): Query<CreateParams>,
     all: QueryPairs,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    match (asked.from_image.is_empty(), asked.from_src.is_empty()) {
-        (false, _) => registry::pull_image(node, &asked, &headers).await,
-        (true, false) => archives::import_image(node, &asked, all.of("changes"), body).await,
+    match (params.from_image.is_empty(), params.from_src.is_empty()) {
+        (false, _) => registry::pull_image(node, &params, &headers).await,
+        (true, false) => archives::import_image(node, &params, all.of("changes"), body).await,
         (true, true) => Err(Failure::bad_request("either fromImage or fromSrc must be specified")),
     }
 }
@@ -147,8 +147,8 @@ fn parse_platform_json(text: Option<&str>) -> Result<Option<String>> {
 }
 
 /// Parses the platforms of a request, of which there may be at most one.
-fn parse_single_platform(named: &[String]) -> Result<Option<String>> {
-    match named {
+fn parse_single_platform(platforms: &[String]) -> Result<Option<String>> {
+    match platforms {
         [] => Ok(None),
         [one] => parse_platform_json(Some(one)),
         _ => Err(Failure::bad_request("specify no more than one platform: an image is stored for a single platform")),
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_slashes() {
+    fn image_route_splits_name_with_slashes_from_action() {
         assert_eq!(split_name_and_action("json"), (None, "json"));
         assert_eq!(
             split_name_and_action("localhost:5000/team/app:1/json"),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_image_is_removed_by_its_whole_address() {
+    async fn image_delete_route_takes_whole_path_as_image_name() {
         async fn name(ImageName(name): ImageName) -> String {
             name
         }
@@ -184,14 +184,14 @@ mod tests {
             ("DELETE", "/images/json", "json"),
         ] {
             let request = Request::builder().method(method).uri(address).body(Body::empty()).unwrap();
-            let answer = router.clone().oneshot(request).await.unwrap();
-            let body = axum::body::to_bytes(answer.into_body(), 1 << 10).await.unwrap();
+            let response = router.clone().oneshot(request).await.unwrap();
+            let body = axum::body::to_bytes(response.into_body(), 1 << 10).await.unwrap();
             assert_eq!(body, expected);
         }
     }
 
     #[test]
-    fn a_name_comes_in_two_parts() {
+    fn repo_and_tag_params_combine_into_image_reference() {
         let name = |repository: &str, tag: &str| {
             parse_repo_and_tag(repository, tag).map(|name| name.map(|name| name.familiar_reference()))
         };
@@ -205,15 +205,15 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_json() {
+    fn platform_param_is_parsed_as_single_json_object() {
         let read = |text: &str| parse_platform_json(Some(text)).unwrap();
         assert_eq!(read(r#"{"os":"linux","architecture":"arm64","variant":"v8"}"#).as_deref(), Some("linux/arm64/v8"));
         assert_eq!(read(r#"{"os":"linux","architecture":"amd64","variant":""}"#).as_deref(), Some("linux/amd64"));
         assert_eq!(read(""), None);
         parse_platform_json(Some("linux/amd64")).unwrap_err();
-        let named = vec![r#"{"os":"linux","architecture":"arm64"}"#.to_owned(); 2];
-        assert_eq!(parse_single_platform(&named[..1]).unwrap().as_deref(), Some("linux/arm64"));
+        let platforms = vec![r#"{"os":"linux","architecture":"arm64"}"#.to_owned(); 2];
+        assert_eq!(parse_single_platform(&platforms[..1]).unwrap().as_deref(), Some("linux/arm64"));
         assert_eq!(parse_single_platform(&[]).unwrap(), None);
-        assert!(parse_single_platform(&named).unwrap_err().message().contains("no more than one"));
+        assert!(parse_single_platform(&platforms).unwrap_err().message().contains("no more than one"));
     }
 }

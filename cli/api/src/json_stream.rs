@@ -24,11 +24,11 @@ impl JsonStreamFormat {
     pub(crate) fn from_accept_header(headers: &HeaderMap) -> Option<Self> {
         let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
         let mut best: Option<(Self, f32)> = None;
-        for wanted in accepted.flat_map(|value| value.split(',')) {
-            let mut parts = wanted.split(';').map(str::trim);
+        for media_range in accepted.flat_map(|value| value.split(',')) {
+            let mut parts = media_range.split(';').map(str::trim);
             let name = parts.next().unwrap_or_default();
-            let mut known = [Self::LINES, Self::DELIMITED, Self::SEQUENCE].into_iter();
-            let Some(kind) = known.find(|kind| kind.0.eq_ignore_ascii_case(name)) else { continue };
+            let mut supported = [Self::LINES, Self::DELIMITED, Self::SEQUENCE].into_iter();
+            let Some(kind) = supported.find(|kind| kind.0.eq_ignore_ascii_case(name)) else { continue };
             let weight = parts.find_map(|part| part.strip_prefix("q=")).map_or(1.0, |text| text.parse().unwrap_or(0.0));
             if weight > best.map_or(0.0, |(_, weight)| weight) {
                 best = Some((kind, weight));
@@ -55,22 +55,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_gets_the_type_that_it_likes_best() {
-        let named = |accepted: &'static str| {
+    fn json_stream_format_follows_accept_header_quality() {
+        let negotiate = |accepted: &'static str| {
             let headers = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accepted))]);
             JsonStreamFormat::from_accept_header(&headers)
         };
         assert_eq!(
-            (named("*/*"), named("application/json, text/*"), JsonStreamFormat::from_accept_header(&HeaderMap::new())),
+            (
+                negotiate("*/*"),
+                negotiate("application/json, text/*"),
+                JsonStreamFormat::from_accept_header(&HeaderMap::new())
+            ),
             (None, None, None)
         );
-        assert_eq!(named("application/x-ndjson"), Some(JsonStreamFormat::DELIMITED));
-        assert_eq!(named("application/jsonl;q=0.5, application/json-seq; q=0.9"), Some(JsonStreamFormat::SEQUENCE));
-        assert_eq!(named("application/jsonl;q=0"), None);
+        assert_eq!(negotiate("application/x-ndjson"), Some(JsonStreamFormat::DELIMITED));
+        assert_eq!(negotiate("application/jsonl;q=0.5, application/json-seq; q=0.9"), Some(JsonStreamFormat::SEQUENCE));
+        assert_eq!(negotiate("application/jsonl;q=0"), None);
     }
 
     #[test]
-    fn an_object_of_a_sequence_has_a_beginning() {
+    fn json_seq_record_starts_with_record_separator() {
         assert_eq!(&JsonStreamFormat::LINES.encode_record(&7)[..], b"7\n");
         assert_eq!(&JsonStreamFormat::SEQUENCE.encode_record(&7)[..], b"\x1e7\n");
     }

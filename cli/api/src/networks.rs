@@ -40,8 +40,8 @@ async fn list_networks(
     if version < Version(28) {
         for network in &mut networks {
             // A network that was removed meanwhile keeps its list entry.
-            if let Ok(whole) = node.engine.inspect_network(&network.id).await {
-                *network = whole;
+            if let Ok(inspected) = node.engine.inspect_network(&network.id).await {
+                *network = inspected;
             }
         }
     }
@@ -59,25 +59,25 @@ async fn inspect_network(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<InspectParams>,
+    Query(params): Query<InspectParams>,
 ) -> Result<Json<Value>> {
     let mut network = node.engine.inspect_network(&id).await?;
     // Docker's client looks up a service's networks in the swarm scope. The swarm refers to built-in networks by name.
-    if asked.scope.as_deref() == Some("swarm") && is_builtin(&network) {
+    if params.scope.as_deref() == Some("swarm") && is_builtin(&network) {
         network = Network { id: network.name.clone(), scope: "swarm".to_owned(), ..network };
     }
-    if asked.scope.is_some_and(|scope| !scope.is_empty() && scope != network.scope) {
+    if params.scope.is_some_and(|scope| !scope.is_empty() && scope != network.scope) {
         return Err(Failure::new(StatusCode::NOT_FOUND, format!("network {id} not found")));
     }
-    if asked.verbose.0 && network.scope == "swarm" {
+    if params.verbose.0 && network.scope == "swarm" {
         node.engine.add_services(&mut network).await?;
     }
-    let mut told = to_json_value(&network);
-    // Of the swarm's networks, this node knows its own containers only.
+    let mut response = to_json_value(&network);
+    // `Status` is omitted for swarm networks, where this node knows only its own containers.
     if version >= Version(52) && network.scope == "local" {
-        told["Status"] = to_json_value(&status(&network));
+        response["Status"] = to_json_value(&status(&network));
     }
-    Ok(Json(told))
+    Ok(Json(response))
 }
 
 async fn create_network(

@@ -190,24 +190,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flag_is_set_unless_it_says_no() {
+    fn boolean_query_param_is_true_unless_empty_or_false_like() {
         let read = |text: &str| serde_json::from_value::<Flag>(text.into()).unwrap().0;
         assert_eq!(["", "0", "No", "false", " none "].map(read), [false; 5]);
         assert_eq!(["1", "true", "True", "yes", "2"].map(read), [true; 5]);
     }
 
     #[test]
-    fn what_belongs_into_the_address_is_no_field() {
+    fn query_params_repeated_in_json_body_are_dropped() {
         let address = "/containers/create?name=a&Image=busybox".parse().unwrap();
-        let said = parse_json_body::<Value>(br#"{"name":"a","Image":"busybox","other":1}"#, &address).unwrap();
-        assert_eq!(said.to_string(), r#"{"Image":"busybox","other":1}"#);
+        let body = parse_json_body::<Value>(br#"{"name":"a","Image":"busybox","other":1}"#, &address).unwrap();
+        assert_eq!(body.to_string(), r#"{"Image":"busybox","other":1}"#);
         let address = "/exec/a/start".parse().unwrap();
-        let said = parse_json_body::<Value>(br#"{"hijack":true,"stdin":true,"Tty":true}"#, &address).unwrap();
-        assert_eq!(said.to_string(), r#"{"Tty":true}"#);
+        let body = parse_json_body::<Value>(br#"{"hijack":true,"stdin":true,"Tty":true}"#, &address).unwrap();
+        assert_eq!(body.to_string(), r#"{"Tty":true}"#);
     }
 
     #[test]
-    fn filters_are_read_in_both_forms() {
+    fn filters_param_accepts_list_and_map_forms() {
         let list = parse_filters(Some(r#"{"name":["a","b"]}"#)).unwrap();
         assert_eq!(list, parse_filters(Some(r#"{"name":{"a":true,"b":true}}"#)).unwrap());
         assert_eq!(parse_filters(None).unwrap(), parse_filters(Some("")).unwrap());

@@ -3,20 +3,20 @@
 use serde::Serialize;
 use serde_json::Value;
 
-pub(crate) fn to_json_value(answer: &impl Serialize) -> Value {
-    serde_json::to_value(answer).unwrap_or_default()
+pub(crate) fn to_json_value(response: &impl Serialize) -> Value {
+    serde_json::to_value(response).unwrap_or_default()
 }
 
-/// Leaves fields of an object out.
-pub(crate) fn remove_fields(answer: &mut Value, fields: &[&str]) {
-    if let Value::Object(all) = answer {
+/// Removes `fields` from a JSON object.
+pub(crate) fn remove_fields(response: &mut Value, fields: &[&str]) {
+    if let Value::Object(all) = response {
         all.retain(|name, _| !fields.contains(&name.as_str()));
     }
 }
 
 /// Removes those of `fields` that are null or empty.
-pub(crate) fn remove_empty_fields(answer: &mut Value, fields: &[&str]) {
-    if let Value::Object(all) = answer {
+pub(crate) fn remove_empty_fields(response: &mut Value, fields: &[&str]) {
+    if let Value::Object(all) = response {
         all.retain(|name, value| !fields.contains(&name.as_str()) || !is_empty(value));
     }
 }
@@ -38,11 +38,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_says_nothing_or_is_of_no_use() {
-        let mut answer = json!({"a": 0, "b": null, "c": "", "d": [], "e": {}, "f": "f", "g": null});
-        remove_empty_fields(&mut answer, &["a", "b", "c", "d", "e", "f"]);
-        assert_eq!(answer.to_string(), r#"{"a":0,"f":"f","g":null}"#);
-        remove_fields(&mut answer, &["a", "g", "h"]);
-        assert_eq!(answer, json!({"f": "f"}));
+    fn json_response_helpers_remove_only_listed_fields() {
+        let mut response = json!({"a": 0, "b": null, "c": "", "d": [], "e": {}, "f": "f", "g": null});
+        remove_empty_fields(&mut response, &["a", "b", "c", "d", "e", "f"]);
+        assert_eq!(response.to_string(), r#"{"a":0,"f":"f","g":null}"#);
+        remove_fields(&mut response, &["a", "g", "h"]);
+        assert_eq!(response, json!({"f": "f"}));
     }
 }

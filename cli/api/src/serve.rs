@@ -70,7 +70,7 @@ pub enum Listening {
     Open(OwnedFd),
 }
 
-/// Who may connect over TCP.
+/// Which clients may connect over TCP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum TcpClients {
     /// No client: TCP is disabled.
@@ -89,9 +89,9 @@ pub enum TcpClients {
 pub struct ServeOptions {
     /// The group of the Unix sockets created here; defaults to the owner's group.
     pub group: Option<u32>,
-    /// Their mode.
+    /// File mode of the Unix sockets.
     pub mode: u32,
-    /// Who may connect over TCP.
+    /// Which clients may connect over TCP.
     pub tcp: TcpClients,
     /// The server exits after this long without a connection.
     pub idle: Option<Duration>,
@@ -103,7 +103,7 @@ pub enum ServeError {
     /// A socket cannot be opened.
     #[error("cannot listen on {place}")]
     Listen {
-        /// The socket.
+        /// The socket's address.
         place: String,
         /// The underlying I/O error.
         #[source]
@@ -156,20 +156,20 @@ pub async fn serve_pages(
 
 async fn run_server(
     router: Router,
-    manners: HttpDialect,
+    dialect: HttpDialect,
     listening: Vec<Listening>,
-    terms: &ServeOptions,
+    options: &ServeOptions,
     run_root: &Path,
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for listening in listening {
-        let socket = ListeningSocket::open(listening, terms, run_root).await?;
-        doors.push(LimitedListener { socket, places: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
+        let socket = ListeningSocket::open(listening, options, run_root).await?;
+        listeners.push(LimitedListener { socket, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
     }
     let server = Server {
         router: router.layer(DefaultBodyLimit::max(BODY_BYTES_MAX)),
-        manners,
+        dialect,
         present: watch::Sender::new(ActivityCounts::default()),
         stopping: CancellationToken::new(),
         conversations: TaskTracker::new(),
@@ -178,25 +178,25 @@ async fn run_server(
     let mut stop = pin!(stop);
     loop {
         let (closing, mut open) = (CancellationToken::new(), JoinSet::new());
-        for door in doors {
-            open.spawn(server.clone().accept_connections(door, closing.clone()));
+        for listener in listeners {
+            open.spawn(server.clone().accept_connections(listener, closing.clone()));
         }
-        // Cancel safe: both only wait.
-        let is_told = tokio::select! {
+        // Cancel safe: both futures only wait.
+        let stop_requested = tokio::select! {
             () = &mut stop => true,
-            () = wait_until_idle(server.present.subscribe(), terms.idle) => false,
+            () = wait_until_idle(server.present.subscribe(), options.idle) => false,
         };
         closing.cancel();
-        doors = open.join_all().await;
+        listeners = open.join_all().await;
         // A client may have connected at the last moment.
-        if is_told || *present.borrow() == ActivityCounts::default() {
+        if stop_requested || *present.borrow() == ActivityCounts::default() {
             break;
         }
     }
-    drop(doors);
+    drop(listeners);
     server.stopping.cancel();
     // Connections that do not finish in time are dropped with the runtime.
-    tokio::time::timeout(SHUTDOWN_GRACE, present.wait_for(|present| present.guests == 0)).await.ok();
+    tokio::time::timeout(SHUTDOWN_GRACE, present.wait_for(|present| present.active == 0)).await.ok();
     Ok(())
 }
 
@@ -213,7 +213,7 @@ async fn wait_until_idle(mut present: watch::Receiver<ActivityCounts>, idle: Opt
 /// A listening socket and its connection permits.
 struct LimitedListener {
     socket: ListeningSocket,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// Which HTTP conventions apply.
@@ -229,7 +229,7 @@ enum HttpDialect {
 #[derive(Clone)]
 struct Server {
     router: Router,
-    manners: HttpDialect,
+    dialect: HttpDialect,
     present: watch::Sender<ActivityCounts>,
     stopping: CancellationToken,
     conversations: TaskTracker,
@@ -237,12 +237,12 @@ struct Server {
 
 impl Server {
     /// Accepts connections until `closing` is cancelled.
-    async fn accept_connections(self, door: LimitedListener, closing: CancellationToken) -> LimitedListener {
-        // Cancel safe: a connection is taken out of the queue only when `admit` returns it.
-        while let Some(admitted) = closing.run_until_cancelled(self.accept_with_permit(&door)).await {
+    async fn accept_connections(self, listener: LimitedListener, closing: CancellationToken) -> LimitedListener {
+        // Cancel safe: a connection leaves the backlog only when `accept_with_permit` returns it.
+        while let Some(admitted) = closing.run_until_cancelled(self.accept_with_permit(&listener)).await {
             match admitted {
-                Ok((arrival, guest)) => {
-                    drop(self.conversations.spawn(self.clone().handshake_and_serve(arrival, guest)))
+                Ok((accepted, permit)) => {
+                    drop(self.conversations.spawn(self.clone().handshake_and_serve(accepted, permit)))
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
@@ -250,35 +250,38 @@ impl Server {
                 }
             }
         }
-        door
+        listener
     }
 
-    async fn accept_with_permit(&self, door: &LimitedListener) -> io::Result<(AcceptedConnection, ConnectionPermit)> {
-        let place = match Arc::clone(&door.places).try_acquire_owned() {
-            Ok(place) => place,
+    async fn accept_with_permit(
+        &self,
+        listener: &LimitedListener,
+    ) -> io::Result<(AcceptedConnection, ConnectionPermit)> {
+        let permit = match Arc::clone(&listener.permits).try_acquire_owned() {
+            Ok(permit) => permit,
             Err(_) => {
                 tracing::warn!(
                     connections = CONNECTIONS_MAX,
                     "connection limit reached; new clients wait until others disconnect"
                 );
-                Arc::clone(&door.places).acquire_owned().await.map_err(io::Error::other)?
+                Arc::clone(&listener.permits).acquire_owned().await.map_err(io::Error::other)?
             }
         };
-        let arrival = door.socket.accept().await?;
-        Ok((arrival, ConnectionPermit::new(place, &self.present)))
+        let arrival = listener.socket.accept().await?;
+        Ok((arrival, ConnectionPermit::new(permit, &self.present)))
     }
 
-    async fn handshake_and_serve(self, arrival: AcceptedConnection, guest: ConnectionPermit) {
-        match arrival.perform_tls_handshake().await {
-            Ok(stream) => self.serve_http(Connection::new(stream, guest)).await,
+    async fn handshake_and_serve(self, accepted: AcceptedConnection, permit: ConnectionPermit) {
+        match accepted.perform_tls_handshake().await {
+            Ok(stream) => self.serve_http(Connection::new(stream, permit)).await,
             Err(error) => tracing::warn!(%error, "refused a connection"),
         }
     }
 
     async fn serve_http(self, connection: Connection) {
-        let (router, manners, present) = (self.router, self.manners, self.present);
+        let (router, dialect, present) = (self.router, self.dialect, self.present);
         let service =
-            service_fn(move |request| PRESENT.scope(present.clone(), handle_request(router.clone(), manners, request)));
+            service_fn(move |request| PRESENT.scope(present.clone(), handle_request(router.clone(), dialect, request)));
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
         // Scripts match header names in Docker's capitalization.
@@ -310,11 +313,11 @@ impl Server {
 /// The handler has hijacked the connection, so there is no response.
 async fn handle_request(
     router: Router,
-    manners: HttpDialect,
+    dialect: HttpDialect,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, ConnectionClaim> {
     let request = request.map(Body::new);
-    if manners == HttpDialect::Plain {
+    if dialect == HttpDialect::Plain {
         return Ok(router.oneshot(request).await.unwrap_or_else(|never| match never {}));
     }
     let mut response = match version::strip_version_prefix(request) {
@@ -329,8 +332,9 @@ async fn handle_request(
         headers.insert(name, HeaderValue::from_static(value));
     }
     // Older clients read the daemon's OS from the `Server` header.
-    let said = [("api-version", Version::NEWEST.to_string()), ("server", format!("Docker/{DOCKER_VERSION} (linux)"))];
-    for (name, value) in said {
+    let version_headers =
+        [("api-version", Version::NEWEST.to_string()), ("server", format!("Docker/{DOCKER_VERSION} (linux)"))];
+    for (name, value) in version_headers {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(name, value);
         }
@@ -372,158 +376,164 @@ pub(crate) mod tests {
     fn server(router: Router) -> Server {
         Server {
             router,
-            manners: HttpDialect::Dockers,
+            dialect: HttpDialect::Dockers,
             present: watch::Sender::new(ActivityCounts::default()),
             stopping: CancellationToken::new(),
             conversations: TaskTracker::new(),
         }
     }
 
-    async fn ask(socket: &std::path::Path, request: &str) -> String {
+    async fn send_request(socket: &std::path::Path, request: &str) -> String {
         let mut client = UnixStream::connect(socket).await.unwrap();
         client.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     #[tokio::test]
-    async fn clients_are_answered_until_the_end_and_the_socket_goes_with_it() {
+    async fn api_server_responds_until_stopped_then_removes_its_socket() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("run/docker.sock");
-        let terms = ServeOptions { mode: 0o600, ..ServeOptions::default() };
-        let asked = async {
+        let options = ServeOptions { mode: 0o600, ..ServeOptions::default() };
+        let client = async {
             while !socket.exists() {
                 tokio::task::yield_now().await;
             }
-            let mut answers = Vec::new();
+            let mut responses = Vec::new();
             for address in ["/v1.41/_ping", "/v1.99/_ping", "/nothing"] {
                 let request = format!("GET {address} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n");
-                answers.push(ask(&socket, &request).await);
+                responses.push(send_request(&socket, &request).await);
             }
-            answers
+            responses
         };
-        let (ended, answers) = {
-            let (told, stop) = tokio::sync::oneshot::channel();
-            let served = serve(node(directory.path()), vec![Listening::Unix(socket.clone())], &terms, stop.map(drop));
-            tokio::join!(served, asked.inspect(move |_| told.send(()).unwrap()))
+        let (ended, responses) = {
+            let (stop_tx, stop) = tokio::sync::oneshot::channel();
+            let served = serve(node(directory.path()), vec![Listening::Unix(socket.clone())], &options, stop.map(drop));
+            tokio::join!(served, client.inspect(move |_| stop_tx.send(()).unwrap()))
         };
         ended.unwrap();
-        assert!(answers[0].starts_with("HTTP/1.1 200") && answers[0].ends_with("OK"), "{}", answers[0]);
-        assert!(answers[0].contains("\r\nApi-Version: 1."), "{}", answers[0]);
-        assert!(answers[1].starts_with("HTTP/1.1 400") && answers[1].contains("too new"), "{}", answers[1]);
-        assert!(answers[2].starts_with("HTTP/1.1 404") && answers[2].contains("page not found"), "{}", answers[2]);
+        assert!(responses[0].starts_with("HTTP/1.1 200") && responses[0].ends_with("OK"), "{}", responses[0]);
+        assert!(responses[0].contains("\r\nApi-Version: 1."), "{}", responses[0]);
+        assert!(responses[1].starts_with("HTTP/1.1 400") && responses[1].contains("too new"), "{}", responses[1]);
+        assert!(
+            responses[2].starts_with("HTTP/1.1 404") && responses[2].contains("page not found"),
+            "{}",
+            responses[2]
+        );
         assert!(!socket.exists());
     }
 
     #[tokio::test]
-    async fn a_connection_is_a_programs_whether_or_not_its_client_asks_for_an_upgrade() {
+    async fn connection_is_hijacked_with_or_without_upgrade_header() {
         async fn repeat(request: Request<Body>) -> Result<Response<Body>, Failure> {
             let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
             Ok(hijack.respond_and_run_session("a/b", ReaderStream::new))
         }
         let server = server(Router::new().route("/", post(repeat)));
-        let asked = "Connection: Upgrade\r\nUpgrade: tcp\r\n";
+        let upgrade_headers = "Connection: Upgrade\r\nUpgrade: tcp\r\n";
         let plain = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n\r\n";
-        let upgraded = format!("HTTP/1.1 101 UPGRADED\r\nContent-Type: a/b\r\n{asked}\r\n");
-        for (asked, head) in [("", plain), (asked, upgraded.as_str())] {
-            let (near, mut far) = UnixStream::pair().unwrap();
-            let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-            let guest = ConnectionPermit::new(place, &server.present);
+        let upgraded = format!("HTTP/1.1 101 UPGRADED\r\nContent-Type: a/b\r\n{upgrade_headers}\r\n");
+        for (upgrade_headers, head) in [("", plain), (upgrade_headers, upgraded.as_str())] {
+            let (server_end, mut client_end) = UnixStream::pair().unwrap();
+            let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+            let permit = ConnectionPermit::new(slot, &server.present);
             let talked = async {
-                let request = format!("POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n{asked}\r\n{{}}");
-                far.write_all(request.as_bytes()).await.unwrap();
-                let mut answer = vec![0; head.len()];
-                far.read_exact(&mut answer).await.unwrap();
-                assert_eq!(String::from_utf8(answer).unwrap(), head);
-                far.write_all(b"typed").await.unwrap();
-                far.shutdown().await.unwrap();
-                let mut said = String::new();
-                far.read_to_string(&mut said).await.unwrap();
-                assert_eq!(said, "typed");
+                let request =
+                    format!("POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n{upgrade_headers}\r\n{{}}");
+                client_end.write_all(request.as_bytes()).await.unwrap();
+                let mut response = vec![0; head.len()];
+                client_end.read_exact(&mut response).await.unwrap();
+                assert_eq!(String::from_utf8(response).unwrap(), head);
+                client_end.write_all(b"typed").await.unwrap();
+                client_end.shutdown().await.unwrap();
+                let mut output = String::new();
+                client_end.read_to_string(&mut output).await.unwrap();
+                assert_eq!(output, "typed");
             };
-            tokio::join!(server.clone().serve_http(Connection::new(Box::new(near), guest)), talked);
+            tokio::join!(server.clone().serve_http(Connection::new(Box::new(server_end), permit)), talked);
         }
-        server.present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
+        server.present.subscribe().wait_for(|present| present.active == 0).await.unwrap();
     }
 
     /// docker-py reads the response headers through a buffer, and bypasses the buffer for the rest.
     #[tokio::test]
-    async fn what_a_program_says_at_once_does_not_come_with_the_head() {
-        async fn say(request: Request<Body>) -> Result<Response<Body>, Failure> {
+    async fn hijacked_output_arrives_separately_from_response_head() {
+        async fn hijack_handler(request: Request<Body>) -> Result<Response<Body>, Failure> {
             let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
             Ok(hijack.respond_and_run_session("a/b", |_| ReaderStream::new(&b"said"[..])))
         }
-        let server = server(Router::new().route("/", post(say)));
-        let (near, mut far) = UnixStream::pair().unwrap();
-        let guest = ConnectionPermit::new(Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap(), &server.present);
+        let server = server(Router::new().route("/", post(hijack_handler)));
+        let (server_end, mut client_end) = UnixStream::pair().unwrap();
+        let permit = ConnectionPermit::new(Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap(), &server.present);
         let talked = async {
-            far.write_all(b"POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
-            far.readable().await.unwrap();
+            client_end.write_all(b"POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
+            client_end.readable().await.unwrap();
             // The client stalls.
             tokio::time::sleep(Duration::from_millis(1500)).await;
-            let (mut head, mut said) = (Vec::with_capacity(4096), String::new());
-            far.read_buf(&mut head).await.unwrap();
-            far.read_to_string(&mut said).await.unwrap();
-            assert_eq!((head.ends_with(b"\r\n\r\n"), said.as_str()), (true, "said"));
+            let (mut head, mut output) = (Vec::with_capacity(4096), String::new());
+            client_end.read_buf(&mut head).await.unwrap();
+            client_end.read_to_string(&mut output).await.unwrap();
+            assert_eq!((head.ends_with(b"\r\n\r\n"), output.as_str()), (true, "said"));
         };
-        tokio::join!(server.clone().serve_http(Connection::new(Box::new(near), guest)), talked);
+        tokio::join!(server.clone().serve_http(Connection::new(Box::new(server_end), permit)), talked);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_is_waited_for_who_never_ends_a_request() {
+    async fn api_server_times_out_incomplete_requests() {
         async fn take(_: IgnoredBody) {}
         let server = server(Router::new().route("/", post(take)));
-        for (asked, answer) in [
+        for (request, expected) in [
             ("", ""),
             ("POST / HTTP/1.1\r\nHos", ""),
             ("POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 9\r\n\r\n{", "HTTP/1.1 408"),
         ] {
-            let (near, mut far) = tokio::io::duplex(1 << 12);
-            let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-            let guest = ConnectionPermit::new(place, &server.present);
+            let (server_end, mut client_end) = tokio::io::duplex(1 << 12);
+            let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+            let permit = ConnectionPermit::new(slot, &server.present);
             let waited = async {
-                far.write_all(asked.as_bytes()).await.unwrap();
-                let mut said = String::new();
-                far.read_to_string(&mut said).await.unwrap();
-                assert_eq!(said.get(..12).unwrap_or_default(), answer, "{said}");
+                client_end.write_all(request.as_bytes()).await.unwrap();
+                let mut response = String::new();
+                client_end.read_to_string(&mut response).await.unwrap();
+                assert_eq!(response.get(..12).unwrap_or_default(), expected, "{response}");
             };
-            tokio::join!(server.clone().serve_http(Connection::new(Box::new(near), guest)), waited);
+            tokio::join!(server.clone().serve_http(Connection::new(Box::new(server_end), permit)), waited);
         }
-        server.present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
+        server.present.subscribe().wait_for(|present| present.active == 0).await.unwrap();
     }
 
     #[tokio::test]
-    async fn who_finds_no_place_waits_until_somebody_hangs_up() {
+    async fn accept_at_connection_limit_waits_for_a_disconnect() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
-        let terms = ServeOptions { mode: 0o600, ..ServeOptions::default() };
-        let socket = ListeningSocket::open(Listening::Unix(path.clone()), &terms, Path::new("/nowhere")).await.unwrap();
-        let door = LimitedListener { socket, places: Arc::new(Semaphore::new(1)) };
+        let options = ServeOptions { mode: 0o600, ..ServeOptions::default() };
+        let socket =
+            ListeningSocket::open(Listening::Unix(path.clone()), &options, Path::new("/nowhere")).await.unwrap();
+        let listener = LimitedListener { socket, permits: Arc::new(Semaphore::new(1)) };
         let server = server(Router::new());
         let _clients = [UnixStream::connect(&path).await.unwrap(), UnixStream::connect(&path).await.unwrap()];
-        let first = server.accept_with_permit(&door).await.unwrap();
-        assert!(server.accept_with_permit(&door).now_or_never().is_none());
+        let first = server.accept_with_permit(&listener).await.unwrap();
+        assert!(server.accept_with_permit(&listener).now_or_never().is_none());
         drop(first);
-        server.accept_with_permit(&door).await.unwrap();
+        server.accept_with_permit(&listener).await.unwrap();
     }
 
     #[tokio::test]
-    async fn nobody_is_left_alone_who_is_there() {
+    async fn api_server_is_not_idle_while_connection_or_exec_is_active() {
         let present = watch::Sender::new(ActivityCounts::default());
-        let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        let guest = ConnectionPermit::new(place, &present);
+        let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+        let permit = ConnectionPermit::new(slot, &present);
         assert_eq!(wait_until_idle(present.subscribe(), Some(Duration::ZERO)).now_or_never(), None);
-        let program = PRESENT.sync_scope(present.clone(), ActivityGuard::for_exec);
-        drop(guest);
+        let exec_guard = PRESENT.sync_scope(present.clone(), ActivityGuard::for_exec);
+        drop(permit);
         assert_eq!(wait_until_idle(present.subscribe(), Some(Duration::ZERO)).now_or_never(), None);
-        drop(program);
+        drop(exec_guard);
         wait_until_idle(present.subscribe(), Some(Duration::ZERO)).await;
         assert_eq!(wait_until_idle(present.subscribe(), None).now_or_never(), None);
     }
 
     #[tokio::test]
-    async fn tcp_needs_a_word_about_who_may_connect() {
+    async fn api_tcp_listener_without_client_policy_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let listening = vec![Listening::Tcp("127.0.0.1:0".parse().unwrap())];
         let refused = serve(node(directory.path()), listening, &ServeOptions::default(), std::future::pending()).await;

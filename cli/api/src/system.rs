@@ -40,11 +40,11 @@ pub(crate) fn routes() -> Router<Node> {
         .route("/plugins/{*address}", any(reject_plugin_request))
 }
 
-async fn handle_ping(State(node): State<Node>, asked: HeaderMap) -> impl IntoResponse {
+async fn handle_ping(State(node): State<Node>, request_headers: HeaderMap) -> impl IntoResponse {
     let headers = [
         ("cache-control", "no-cache, no-store, must-revalidate"),
         ("pragma", "no-cache"),
-        ("builder-version", buildkit::builder_version(&node.builds, &asked)),
+        ("builder-version", buildkit::builder_version(&node.builds, &request_headers)),
         ("swarm", swarm_header_value(&node.engine.swarm_info().await)),
     ];
     (headers, "OK")
@@ -94,11 +94,11 @@ fn info_json_for_api_version(mut info: Info, version: Version) -> Value {
         info.discovered_devices.get_or_insert_default();
         (info.bridge_nf_iptables, info.bridge_nf_ip6tables) = (None, None);
     }
-    let mut told = to_json_value(&info);
+    let mut body = to_json_value(&info);
     if version >= Version(49) {
-        told["FirewallBackend"] = json!({ "Driver": "nftables" });
+        body["FirewallBackend"] = json!({ "Driver": "nftables" });
     }
-    told
+    body
 }
 
 /// Validates registry credentials. The client stores them itself.
@@ -128,20 +128,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_s_part_is_one_word() {
-        let standing = |state: &str, control_available| {
+    fn ping_swarm_header_reports_node_state_and_role() {
+        let header_for = |state: &str, control_available| {
             swarm_header_value(&SwarmInfo {
                 local_node_state: state.to_owned(),
                 control_available,
                 ..SwarmInfo::default()
             })
         };
-        assert_eq!([standing("active", true), standing("active", false)], ["active/manager", "active/worker"]);
-        assert_eq!([standing("locked", false), standing("inactive", false)], ["locked", "inactive"]);
+        assert_eq!([header_for("active", true), header_for("active", false)], ["active/manager", "active/worker"]);
+        assert_eq!([header_for("locked", false), header_for("inactive", false)], ["locked", "inactive"]);
     }
 
     #[test]
-    fn facts_are_those_of_the_version_that_is_asked_for() {
+    fn info_json_fields_match_requested_api_version() {
         let shaped = |version| {
             let commit = Map::from_iter([("ID".to_owned(), json!("N/A")), ("Expected".to_owned(), json!("N/A"))]);
             let info = Info {

@@ -42,7 +42,7 @@ static ARCHIVE_PERMITS: Semaphore = Semaphore::const_new(ARCHIVES_MAX);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ActivityCounts {
     /// Open connections and work in progress for them.
-    pub(crate) guests: usize,
+    pub(crate) active: usize,
     /// Exec processes whose exit code may still be requested. An explicit shutdown does not wait for them.
     pub(crate) programs: usize,
 }
@@ -60,7 +60,7 @@ pub(crate) struct ActivityGuard {
 
 impl ActivityGuard {
     fn for_request() -> Self {
-        Self::increment_activity_count(|present| &mut present.guests)
+        Self::increment_activity_count(|present| &mut present.active)
     }
 
     /// Counts an exec process as activity.
@@ -107,15 +107,15 @@ pub(crate) async fn stream_blocking_response<E: Into<Failure> + Send + 'static>(
 }
 
 async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
-    patience: Duration,
+    stall_timeout: Duration,
     content_type: &'static str,
     work: impl FnOnce(&mut (dyn Write + Send)) -> std::result::Result<(), E> + Send + 'static,
 ) -> Result<Response> {
-    let place = ARCHIVE_PERMITS.acquire().await.ok();
+    let permit = ARCHIVE_PERMITS.acquire().await.ok();
     let (sender, mut pieces) = mpsc::channel(CHUNK_QUEUE_LEN);
-    let output = ChunkWriter { sender, patience, runtime: Handle::current() };
+    let output = ChunkWriter { sender, stall_timeout, runtime: Handle::current() };
     let working = spawn_blocking(move || {
-        let _place = place;
+        let _permit = permit;
         let mut writer = io::BufWriter::with_capacity(CHUNK_SIZE, output);
         let done = work(&mut writer).map_err(Into::into);
         let flushed = writer.flush();
@@ -128,12 +128,12 @@ async fn stream_response_with_timeout<E: Into<Failure> + Send + 'static>(
     };
     // A stalled client must also get an error if it resumes, or it would take the partial body as complete.
     let cut_off = stream::once(working).filter_map(|ended| {
-        let why = match ended {
+        let stream_error = match ended {
             Ok(Ok(())) => None,
             Ok(Err(failure)) => Some(io::Error::other(failure.message().to_owned())),
             Err(error) => Some(io::Error::other(error)),
         };
-        future::ready(why.map(Err))
+        future::ready(stream_error.map(Err))
     });
     let pieces = stream::iter([first]).chain(ReceiverStream::new(pieces)).map(Ok);
     Ok(response_with_type(content_type, Body::from_stream(pieces.chain(cut_off))))
@@ -146,7 +146,7 @@ fn response_with_type(content_type: &'static str, body: Body) -> Response {
 /// A blocking writer that sends chunks to a client, with a timeout.
 struct ChunkWriter {
     sender: mpsc::Sender<Bytes>,
-    patience: Duration,
+    stall_timeout: Duration,
     /// Container files are read on dedicated threads, which have no runtime context.
     runtime: Handle,
 }
@@ -156,8 +156,8 @@ impl Write for ChunkWriter {
         let piece = Bytes::copy_from_slice(&bytes[..bytes.len().min(CHUNK_SIZE)]);
         let length = piece.len();
         // The buffered writer retries after a failure; do not wait for the timeout again.
-        send_blocking(&self.runtime, &self.sender, piece, self.patience)
-            .inspect_err(|_| self.patience = Duration::ZERO)?;
+        send_blocking(&self.runtime, &self.sender, piece, self.stall_timeout)
+            .inspect_err(|_| self.stall_timeout = Duration::ZERO)?;
         Ok(length)
     }
 
@@ -171,9 +171,9 @@ pub(crate) fn send_blocking<T>(
     runtime: &Handle,
     sender: &mpsc::Sender<T>,
     piece: T,
-    patience: Duration,
+    stall_timeout: Duration,
 ) -> io::Result<()> {
-    runtime.block_on(sender.send_timeout(piece, patience)).map_err(|error| match error {
+    runtime.block_on(sender.send_timeout(piece, stall_timeout)).map_err(|error| match error {
         SendTimeoutError::Timeout(_) => io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading"),
         SendTimeoutError::Closed(_) => io::ErrorKind::BrokenPipe.into(),
     })
@@ -187,26 +187,26 @@ pub(crate) async fn read_body_blocking<T: Send + 'static, E: Into<Failure> + Sen
     let mut bytes = Box::pin(with_stall_timeout(body.into_data_stream(), STALL_TIMEOUT).peekable());
     // Take a permit only once the client has sent data.
     bytes.as_mut().peek().await;
-    let place = ARCHIVE_PERMITS.acquire().await.ok();
+    let permit = ARCHIVE_PERMITS.acquire().await.ok();
     let mut reader = SyncIoBridge::new(StreamReader::new(bytes));
     run_for_request(move || {
-        let _place = place;
+        let _permit = permit;
         work(&mut reader)
     })
     .await
 }
 
 /// Yields an error when no data arrives within the timeout.
-fn with_stall_timeout(bytes: BodyDataStream, patience: Duration) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    stream::unfold((bytes, patience), async |(mut bytes, patience)| {
-        let piece = match timeout(patience, bytes.next()).await {
+fn with_stall_timeout(bytes: BodyDataStream, stall_timeout: Duration) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    stream::unfold((bytes, stall_timeout), async |(mut bytes, stall_timeout)| {
+        let piece = match timeout(stall_timeout, bytes.next()).await {
             Ok(piece) => piece?.map_err(io::Error::other),
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "timed out reading the archive: the client stopped sending it",
             )),
         };
-        Some((piece, (bytes, patience)))
+        Some((piece, (bytes, stall_timeout)))
     })
 }
 
@@ -253,20 +253,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_archive_is_passed_on_as_it_is_written() {
+    async fn archive_written_by_another_thread_streams_to_response_body() {
         let work = |output: &mut (dyn Write + Send)| -> Result<()> {
-            // As the files of containers are.
+            // Write from another thread, as copying a container's files does.
             std::thread::scope(|scope| {
                 scope.spawn(|| output.write_all(&vec![7; 3 * CHUNK_SIZE]).unwrap()).join().unwrap()
             });
             Ok(())
         };
-        let answer = stream_blocking_response("application/x-tar", work).await.unwrap();
-        assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), vec![7; 3 * CHUNK_SIZE]);
+        let response = stream_blocking_response("application/x-tar", work).await.unwrap();
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), vec![7; 3 * CHUNK_SIZE]);
     }
 
     #[tokio::test]
-    async fn an_error_before_the_first_byte_is_the_answer() {
+    async fn archive_error_fails_request_before_first_byte_and_aborts_body_after() {
         let refused =
             stream_blocking_response("application/x-tar", |_: &mut (dyn Write + Send)| Err(Failure::bad_request("no")))
                 .await;
@@ -275,76 +275,76 @@ mod tests {
             output.write_all(&vec![7; 2 * CHUNK_SIZE]).unwrap();
             Err(Failure::bad_request("no"))
         };
-        let answer = stream_blocking_response("application/x-tar", cut_off).await.unwrap();
-        assert!(answer.into_body().collect().await.is_err());
+        let response = stream_blocking_response("application/x-tar", cut_off).await.unwrap();
+        assert!(response.into_body().collect().await.is_err());
     }
 
     #[tokio::test]
-    async fn work_whose_client_has_left_is_somebody_who_is_there() {
+    async fn blocking_work_counts_as_activity_after_client_disconnects() {
         let present = watch::Sender::new(ActivityCounts::default());
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let work = run_for_request(move || ended.recv().map_err(|error| Failure::bad_request(error.to_string())));
-        // Asked once, it has begun; then it is dropped.
+        // Poll the future once to start the work, then drop it.
         assert!(PRESENT.scope(present.clone(), work).now_or_never().is_none());
-        assert_eq!(present.borrow().guests, 1);
+        assert_eq!(present.borrow().active, 1);
         end.send(()).unwrap();
-        present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
+        present.subscribe().wait_for(|present| present.active == 0).await.unwrap();
     }
 
     #[test]
-    fn archives_that_never_end_leave_threads_for_everybody_else() {
+    fn stalled_archive_uploads_do_not_exhaust_blocking_threads() {
         let threads = ARCHIVES_MAX + 1;
         let runtime = tokio::runtime::Builder::new_multi_thread().max_blocking_threads(threads).enable_all().build();
         runtime.unwrap().block_on(async {
-            let (begin, mut begun) = mpsc::unbounded_channel();
+            let (started_tx, mut started_rx) = mpsc::unbounded_channel();
             let (mut clients, mut uploads) = (Vec::new(), JoinSet::new());
             for _ in 0..threads {
                 let (client, pieces) = mpsc::channel::<io::Result<Bytes>>(1);
                 client.try_send(Ok(Bytes::from("begun"))).unwrap();
                 clients.push(client);
-                let (begin, body) = (begin.clone(), Body::from_stream(ReceiverStream::new(pieces)));
+                let (started_tx, body) = (started_tx.clone(), Body::from_stream(ReceiverStream::new(pieces)));
                 uploads.spawn(read_body_blocking(body, move |input: &mut (dyn Read + Send)| {
-                    begin.send(()).unwrap();
+                    started_tx.send(()).unwrap();
                     io::copy(input, &mut io::sink()).map_err(|error| Failure::bad_request(error.to_string()))
                 }));
             }
             for _ in 0..ARCHIVES_MAX {
-                begun.recv().await.unwrap();
+                started_rx.recv().await.unwrap();
             }
             let other = run_for_request(|| Ok::<_, Failure>(()));
             timeout(Duration::from_secs(60), other).await.unwrap().unwrap();
-            assert!(begun.try_recv().is_err());
-            // When others hang up, it is the last one's turn.
+            assert!(started_rx.try_recv().is_err());
+            // The last upload starts once the other clients disconnect.
             drop(clients);
-            begun.recv().await.unwrap();
+            started_rx.recv().await.unwrap();
             assert!(uploads.join_all().await.into_iter().all(|read| read.is_ok_and(|count| count == 5)));
         });
     }
 
     #[tokio::test]
-    async fn nobody_waits_for_ever_for_the_rest_of_an_archive() {
-        let begun = stream::iter([Ok::<_, io::Error>(Bytes::from("begun"))]).chain(stream::pending());
-        let bytes = with_stall_timeout(Body::from_stream(begun).into_data_stream(), Duration::from_millis(1));
+    async fn stalled_archive_upload_times_out() {
+        let stalled = stream::iter([Ok::<_, io::Error>(Bytes::from("begun"))]).chain(stream::pending());
+        let bytes = with_stall_timeout(Body::from_stream(stalled).into_data_stream(), Duration::from_millis(1));
         let read: Vec<io::Result<Bytes>> = bytes.take(2).collect().await;
         assert_eq!(read[0].as_ref().unwrap(), "begun");
         assert_eq!(read[1].as_ref().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn who_takes_nothing_for_too_long_is_waited_for_no_longer_and_cut_off() {
-        let (tell, told) = tokio::sync::oneshot::channel();
+    async fn archive_download_is_aborted_when_client_stops_reading() {
+        let (result_tx, result_rx) = tokio::sync::oneshot::channel();
         let work = |output: &mut (dyn Write + Send)| {
             let written = output.write_all(&vec![7; 3 * CHUNK_QUEUE_LEN * CHUNK_SIZE]);
-            tell.send(written.as_ref().map_err(io::Error::kind).copied()).unwrap();
+            result_tx.send(written.as_ref().map_err(io::Error::kind).copied()).unwrap();
             written.map_err(|error| Failure::bad_request(error.to_string()))
         };
-        let answer = stream_response_with_timeout(Duration::from_millis(1), "application/x-tar", work).await.unwrap();
-        assert_eq!(told.await.unwrap(), Err(io::ErrorKind::TimedOut));
-        assert!(answer.into_body().collect().await.is_err());
+        let response = stream_response_with_timeout(Duration::from_millis(1), "application/x-tar", work).await.unwrap();
+        assert_eq!(result_rx.await.unwrap(), Err(io::ErrorKind::TimedOut));
+        assert!(response.into_body().collect().await.is_err());
     }
 
     #[tokio::test]
-    async fn a_body_is_read_while_it_comes() {
+    async fn blocking_reader_receives_whole_chunked_request_body() {
         let pieces = (0..10).map(|_| Ok::<_, io::Error>(Bytes::from(vec![1; 1000])));
         let body = Body::from_stream(futures::stream::iter(pieces));
         let count = read_body_blocking(body, |input: &mut (dyn Read + Send)| {

@@ -57,7 +57,7 @@ pub(crate) fn strip_version_prefix(mut request: Request) -> Result<Request> {
     }
     let version: Version = text.parse()?;
     let (oldest, newest) = (Version::OLDEST, Version::NEWEST);
-    let refused = |words: String| Err(Failure::new(StatusCode::BAD_REQUEST, words));
+    let refused = |message: String| Err(Failure::new(StatusCode::BAD_REQUEST, message));
     if version < oldest {
         return refused(format!(
             "client version {version} is too old. Minimum supported API version is {oldest}, please upgrade your client to a newer version"
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_says_the_version() {
+    fn api_version_prefix_is_stripped_from_path_and_validated() {
         assert_eq!(taken("/v1.41/info?a=b%20c"), Ok(("/info?a=b%20c".to_owned(), Some(Version(41)))));
         assert_eq!(taken("/volumes"), Ok(("/volumes".to_owned(), None)));
         assert_eq!(taken("/_ping"), Ok(("/_ping".to_owned(), None)));

@@ -41,11 +41,11 @@ async fn create_volume(
 
 /// Docker supports updates only for cluster volumes.
 async fn reject_volume_update(Path(name): Path<String>) -> Failure {
-    let words = format!(
+    let message = format!(
         "volume {name} cannot be updated: skep does not support Container Storage Interface (CSI) \
                          volumes"
     );
-    Error::new(ErrorKind::NotSupported, words).into()
+    Error::new(ErrorKind::NotSupported, message).into()
 }
 
 #[derive(Deserialize)]
@@ -57,9 +57,9 @@ struct RemoveParams {
 async fn remove_volume(
     State(node): State<Node>,
     Path(name): Path<String>,
-    Query(asked): Query<RemoveParams>,
+    Query(params): Query<RemoveParams>,
 ) -> Result<StatusCode> {
-    run_for_request(move || node.engine.remove_volume(&name, asked.force.0)).await?;
+    run_for_request(move || node.engine.remove_volume(&name, params.force.0)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -44,11 +44,11 @@ pub(super) async fn attach_to_container(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<AttachParams>,
+    Query(params): Query<AttachParams>,
     request: Request,
 ) -> Result<Response> {
     let (hijack, IgnoredBody) = Hijack::read_request(request).await?;
-    let attached = PreparedAttach::new(&node, &id, &asked).await?;
+    let attached = PreparedAttach::new(&node, &id, &params).await?;
     let framing = Framing::for_terminal(attached.has_terminal);
     let silence = attached.silence;
     let connected = move |typed| attached.into_output_stream(typed, silence, framing);
@@ -60,19 +60,19 @@ pub(super) async fn attach_websocket(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<AttachParams>,
+    Query(params): Query<AttachParams>,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response> {
     // Before API 1.42, a client could not select streams.
     let all = Flag(version < Version(42));
     let or_all = |flag: Flag| Flag(flag.0 || all.0);
-    let asked = AttachParams {
-        stdin: or_all(asked.stdin),
-        stdout: or_all(asked.stdout),
-        stderr: or_all(asked.stderr),
-        ..asked
+    let params = AttachParams {
+        stdin: or_all(params.stdin),
+        stdout: or_all(params.stdout),
+        stderr: or_all(params.stderr),
+        ..params
     };
-    let attached = PreparedAttach::new(&node, &id, &asked).await?;
+    let attached = PreparedAttach::new(&node, &id, &params).await?;
     Ok(upgrade.on_upgrade(move |socket| serve_websocket(socket, attached, version)))
 }
 
@@ -113,8 +113,8 @@ fn to_websocket_message(piece: Bytes, rest: &mut Vec<u8>, version: Version) -> M
     rest.extend_from_slice(&piece);
     let end = rest.utf8_chunks().last().map(|chunk| chunk.invalid()).unwrap_or_default();
     let is_cut = std::str::from_utf8(end).is_err_and(|error| error.error_len().is_none());
-    let begun = rest.split_off(rest.len() - if is_cut { end.len() } else { 0 });
-    let text = mem::replace(rest, begun);
+    let partial_char = rest.split_off(rest.len() - if is_cut { end.len() } else { 0 });
+    let text = mem::replace(rest, partial_char);
     Message::Text(String::from_utf8_lossy(&text).into_owned().into())
 }
 
@@ -123,70 +123,76 @@ struct PreparedAttach {
     has_terminal: bool,
     silence: StdinEofAction,
     /// Logged output so far.
-    said: logs::Entries,
+    logged: logs::Entries,
     /// Live output from now on.
-    ahead: Option<Attachment>,
+    attachment: Option<Attachment>,
     keys: Option<Vec<u8>>,
 }
 
 impl PreparedAttach {
-    async fn new(node: &Node, id: &str, asked: &AttachParams) -> Result<Self> {
-        let keys = parse_detach_keys(&asked.detach_keys)?;
+    async fn new(node: &Node, id: &str, params: &AttachParams) -> Result<Self> {
+        let keys = parse_detach_keys(&params.detach_keys)?;
         // A client that only reads the logs is not attached to stdin.
-        let stdin = asked.stdin.0 && asked.stream.0;
-        let wanted = Attach { stdin, stdout: asked.stdout.0, stderr: asked.stderr.0 };
-        let ahead = node.engine.attach_ahead(id, wanted).await?;
-        let said = match asked.logs.0 {
+        let stdin = params.stdin.0 && params.stream.0;
+        let streams = Attach { stdin, stdout: params.stdout.0, stderr: params.stderr.0 };
+        let attachment = node.engine.attach_ahead(id, streams).await?;
+        let logged = match params.logs.0 {
             true => {
                 let until = Some(Timestamp::now());
-                let (stdout, stderr) = (wanted.stdout, wanted.stderr);
+                let (stdout, stderr) = (streams.stdout, streams.stderr);
                 let options = LogOptions { until, stdout, stderr, ..LogOptions::default() };
                 node.engine.logs(id, options).await?.boxed()
             }
             false => stream::empty().boxed(),
         };
         Ok(Self {
-            has_terminal: ahead.has_terminal,
-            silence: StdinEofAction::from_flags(ahead.takes_input, ahead.ends_input),
-            said,
-            ahead: Some(ahead).filter(|_| asked.stream.0),
+            has_terminal: attachment.has_terminal,
+            silence: StdinEofAction::from_flags(attachment.takes_input, attachment.ends_input),
+            logged,
+            attachment: Some(attachment).filter(|_| params.stream.0),
             keys,
         })
     }
 
-    fn into_output_stream(self, typed: ClientReader, silence: StdinEofAction, framing: Framing) -> OutputChunks {
-        let said = self.said.map(move |entry| match entry {
+    fn into_output_stream(self, reader: ClientReader, on_stdin_eof: StdinEofAction, framing: Framing) -> OutputChunks {
+        let logged = self.logged.map(move |entry| match entry {
             Ok(entry) => Ok(framing.encode_frame(logs::to_frame_channel(entry.stream), &entry.line)),
             Err(error) => Err(to_io_error(&error)),
         });
-        let Some(ahead) = self.ahead else { return said.boxed() };
+        let Some(attachment) = self.attachment else { return logged.boxed() };
         let keys = self.has_terminal.then(|| DetachKeys::new(self.keys.as_deref()));
-        said.chain(stream_attached_output(ahead, StdinForwarder { typed, keys, silence }, framing)).boxed()
+        logged
+            .chain(stream_attached_output(
+                attachment,
+                StdinForwarder { typed: reader, keys, silence: on_stdin_eof },
+                framing,
+            ))
+            .boxed()
     }
 }
 
 /// Streams the process's output until it exits or the client detaches. If the container has yet to start, the stream
 /// begins with its first byte.
 fn stream_attached_output(
-    ahead: Attachment,
-    typist: StdinForwarder,
+    attachment: Attachment,
+    forwarder: StdinForwarder,
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    let begun = async move {
-        let session = match ahead.await_session().await {
+    let started = async move {
+        let session = match attachment.await_session().await {
             Ok(session) => session,
             Err(error) => return stream::iter([Err(to_io_error(&error))]).left_stream(),
         };
         let input = session.input();
-        let left = async move {
-            if typist.forward_until_detach(&input).await {
+        let detached = async move {
+            if forwarder.forward_until_detach(&input).await {
                 input.send(Input::Leave).await.ok();
             }
         };
         let pieces = session.outputs().filter_map(move |output| future::ready(frame_output(output, framing)));
-        pieces.take_until(left).right_stream()
+        pieces.take_until(detached).right_stream()
     };
-    stream::once(begun).flatten()
+    stream::once(started).flatten()
 }
 
 #[cfg(test)]
@@ -194,13 +200,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_websocket_had_text_before_version_1_28() {
-        let told = |version| {
+    fn attach_websocket_sends_text_before_api_1_28_and_binary_since() {
+        let messages = |version| {
             let mut rest = Vec::new();
             [&b"a\xc3"[..], b"\xa4\xff", b"b"]
                 .map(|piece| to_websocket_message(piece.into(), &mut rest, Version(version)))
         };
-        assert_eq!(told(27), ["a", "\u{e4}\u{fffd}", "b"].map(|text| Message::Text(text.into())));
-        assert_eq!(told(28), [&b"a\xc3"[..], b"\xa4\xff", b"b"].map(|piece| Message::Binary(piece.into())));
+        assert_eq!(messages(27), ["a", "\u{e4}\u{fffd}", "b"].map(|text| Message::Text(text.into())));
+        assert_eq!(messages(28), [&b"a\xc3"[..], b"\xa4\xff", b"b"].map(|piece| Message::Binary(piece.into())));
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn upgrade_create_request(request: &mut CreateContainer, version: Ver
     request.binds_writable_below = version < Version(44);
     let host = request.body.host_config.get_or_insert_default();
     if version < Version(25) {
-        // Clients removed it themselves.
+        // Before API 1.25, clients removed the container themselves.
         host.auto_remove = false;
     }
     if version < Version(40) && host.ipc_mode.is_empty() {
@@ -36,8 +36,8 @@ pub(super) fn upgrade_create_request(request: &mut CreateContainer, version: Ver
         return Ok(warnings);
     }
     if request.body.config.mac_address.as_ref().is_some_and(|mac| !mac.is_empty()) {
-        let words = "container-wide MAC address no longer supported; use endpoint-specific MAC address instead";
-        return Err(Failure::bad_request(words));
+        let message = "container-wide MAC address no longer supported; use endpoint-specific MAC address instead";
+        return Err(Failure::bad_request(message));
     }
     host.resources.kernel_memory_tcp = None;
     warnings.extend(unbound_ports_warning(host));
@@ -61,8 +61,8 @@ pub(super) fn upgrade_update_request(resources: &mut Resources, version: Version
 /// Older API versions ignored mount options that belong to another mount type.
 fn drop_mismatched_mount_options(host: &mut HostConfig) {
     for mount in host.mounts.iter_mut().flatten() {
-        let is = |kind: &str| mount.kind.eq_ignore_ascii_case(kind);
-        let (is_volume, is_tmpfs) = (is("volume"), is("tmpfs"));
+        let has_type = |kind: &str| mount.kind.eq_ignore_ascii_case(kind);
+        let (is_volume, is_tmpfs) = (has_type("volume"), has_type("tmpfs"));
         mount.volume_options = mount.volume_options.take().filter(|_| is_volume);
         mount.tmpfs_options = mount.tmpfs_options.take().filter(|_| is_tmpfs);
     }
@@ -87,7 +87,7 @@ mod tests {
 
     use super::*;
 
-    /// The request as it is understood, and what is said of it.
+    /// Returns the upgraded create request and its warnings.
     fn understood(version: u16, body: Value) -> Result<(CreateContainer, Vec<String>)> {
         let mut request = CreateContainer { body: serde_json::from_value(body).unwrap(), ..CreateContainer::default() };
         let warnings = upgrade_create_request(&mut request, Version(version))?;
@@ -95,19 +95,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_is_as_it_was() {
-        let usual = |version| {
+    fn container_create_defaults_depend_on_api_version() {
+        let defaults = |version| {
             let (request, _) = understood(version, json!({})).unwrap();
             (request.body.host_config.unwrap().ipc_mode, request.binds_writable_below)
         };
-        assert_eq!(usual(39), ("shareable".to_owned(), true));
-        assert_eq!([usual(43), usual(44)], [(String::new(), true), (String::new(), false)]);
-        let said = json!({"HostConfig": {"IpcMode": "private"}});
-        assert_eq!(understood(39, said).unwrap().0.body.host_config.unwrap().ipc_mode, "private");
+        assert_eq!(defaults(39), ("shareable".to_owned(), true));
+        assert_eq!([defaults(43), defaults(44)], [(String::new(), true), (String::new(), false)]);
+        let explicit = json!({"HostConfig": {"IpcMode": "private"}});
+        assert_eq!(understood(39, explicit).unwrap().0.body.host_config.unwrap().ipc_mode, "private");
     }
 
     #[test]
-    fn clients_of_old_remove_containers_themselves() {
+    fn auto_remove_is_ignored_before_api_1_25() {
         let is_removed = |version| {
             let (request, _) = understood(version, json!({"HostConfig": {"AutoRemove": true}})).unwrap();
             request.body.host_config.unwrap().auto_remove
@@ -116,13 +116,13 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_of_what_its_version_could_change() {
+    fn container_update_drops_resources_newer_than_api_version() {
         let changed = |version| {
-            let asked = json!({
+            let body = json!({
                 "Memory": 7, "PidsLimit": 0, "BlkioWeightDevice": [], "BlkioDeviceReadBps": [], "BlkioDeviceWriteBps": [],
                 "BlkioDeviceReadIOps": [], "BlkioDeviceWriteIOps": [],
             });
-            let mut resources = serde_json::from_value(asked).unwrap();
+            let mut resources = serde_json::from_value(body).unwrap();
             upgrade_update_request(&mut resources, Version(version));
             serde_json::to_value(resources).unwrap().as_object().unwrap().len()
         };
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_another_kind_of_mount_were_let_pass() {
+    fn mismatched_mount_options_are_dropped_before_api_1_42() {
         let options = |version| {
             let mount = json!({"Type": "volume", "VolumeOptions": {"NoCopy": true}, "TmpfsOptions": {"SizeBytes": 1}});
             let (request, _) = understood(version, json!({"HostConfig": {"Mounts": [mount]}})).unwrap();
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_is_refused_or_of_no_effect() {
+    fn container_create_rejects_or_ignores_fields_removed_from_api() {
         let mac = json!({"MacAddress": "02:42:ac:11:00:02"});
         understood(51, mac.clone()).unwrap();
         assert!(understood(52, mac).unwrap_err().message().contains("endpoint-specific MAC address"));

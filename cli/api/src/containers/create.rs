@@ -28,14 +28,14 @@ pub(super) struct CreateParams {
 pub(super) async fn create_container(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<CreateParams>,
+    Query(params): Query<CreateParams>,
     Body(body): Body<CreateRequest>,
 ) -> Result<(StatusCode, Json<CreateResponse>)> {
     if body == CreateRequest::default() {
         return Err(Failure::bad_request("config cannot be empty in order to create a container"));
     }
-    let given = |text: String| (!text.is_empty()).then_some(text);
-    let (name, platform) = (given(asked.name), given(asked.platform));
+    let non_empty = |text: String| (!text.is_empty()).then_some(text);
+    let (name, platform) = (non_empty(params.name), non_empty(params.platform));
     let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };
     let warnings = compat::upgrade_create_request(&mut request, version)?;
     let engine = node.engine.clone();
@@ -79,12 +79,12 @@ pub(super) struct RenameParams {
 pub(super) async fn rename_container(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<RenameParams>,
+    Query(params): Query<RenameParams>,
 ) -> Result<StatusCode> {
-    if asked.name.is_empty() {
+    if params.name.is_empty() {
         return Err(Failure::bad_request("Neither old nor new names may be empty"));
     }
-    run_for_request(move || node.engine.rename_container(&id, &asked.name)).await?;
+    run_for_request(move || node.engine.rename_container(&id, &params.name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -100,14 +100,14 @@ pub(super) struct RemoveParams {
 pub(super) async fn remove_container(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<RemoveParams>,
+    Query(params): Query<RemoveParams>,
 ) -> Result<StatusCode> {
-    if asked.link.0 {
+    if params.link.0 {
         run_for_request(move || node.engine.remove_link(&id)).await?;
         return Ok(StatusCode::NO_CONTENT);
     }
-    let how = RemoveContainer { force: asked.force.0, volumes: asked.v.0 };
-    node.engine.remove_container(&id, how).await?;
+    let options = RemoveContainer { force: params.force.0, volumes: params.v.0 };
+    node.engine.remove_container(&id, options).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

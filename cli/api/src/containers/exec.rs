@@ -33,15 +33,15 @@ pub(super) async fn create_exec(
     State(node): State<Node>,
     Extension(execs): Extension<Execs>,
     Path(id): Path<String>,
-    Body(asked): Body<ExecRequest>,
+    Body(request): Body<ExecRequest>,
 ) -> Result<(StatusCode, Json<Value>)> {
-    parse_detach_keys(&asked.detach_keys)?;
-    let (asked, container, options) = run_for_request(move || {
-        let (container, options) = node.engine.prepare_exec(&id, &asked)?;
-        Ok::<_, Error>((asked, container, options))
+    parse_detach_keys(&request.detach_keys)?;
+    let (request, container, options) = run_for_request(move || {
+        let (container, options) = node.engine.prepare_exec(&id, &request)?;
+        Ok::<_, Error>((request, container, options))
     })
     .await?;
-    Ok((StatusCode::CREATED, Json(json!({ "Id": execs.register_exec(container, asked, options)? }))))
+    Ok((StatusCode::CREATED, Json(json!({ "Id": execs.register_exec(container, request, options)? }))))
 }
 
 /// `POST /exec/ID/start`: hijacks the connection first, then reports over it if the process cannot run or was already
@@ -53,64 +53,66 @@ pub(super) async fn start_exec(
     Path(id): Path<String>,
     request: Request,
 ) -> Result<Response> {
-    let (hijack, OptionalBody(how)) = Hijack::read_request::<OptionalBody<StartRequest>>(request).await?;
+    let (hijack, OptionalBody(start_request)) = Hijack::read_request::<OptionalBody<StartRequest>>(request).await?;
     let exec = execs.find_exec(&id)?;
     let (engine, container) = (node.engine.clone(), exec.container.clone());
     run_for_request(move || engine.check_ready_for_exec(&container)).await?;
     // Taken here, where the calling client is known.
-    let at_work = ActivityGuard::for_exec();
-    let size = how.console_size.filter(|_| how.tty).map(|[rows, columns]| (rows, columns));
-    if how.detach {
-        return match execs.start_exec(node.engine, exec, size, at_work)?.input.await {
+    let activity = ActivityGuard::for_exec();
+    let size = start_request.console_size.filter(|_| start_request.tty).map(|[rows, columns]| (rows, columns));
+    if start_request.detach {
+        return match execs.start_exec(node.engine, exec, size, activity)?.input.await {
             Ok(Err(error)) => Err(error.into()),
             Ok(Ok(_)) | Err(_) => Ok(StatusCode::OK.into_response()),
         };
     }
-    let framing = Framing::for_terminal(how.tty);
-    let connected = move |typed| {
-        let begun = execs.start_exec(node.engine, Arc::clone(&exec), size, at_work);
-        stream_exec_output(begun, &exec.asked, typed, framing)
+    let framing = Framing::for_terminal(start_request.tty);
+    let connected = move |reader| {
+        let started = execs.start_exec(node.engine, Arc::clone(&exec), size, activity);
+        stream_exec_output(started, &exec.request, reader, framing)
     };
     Ok(hijack.respond_and_run_session(framing.content_type(version), connected))
 }
 
 /// Streams the process's output until it exits or the client detaches, or the error if it did not start.
 fn stream_exec_output(
-    begun: Result<StartedExec>,
-    asked: &ExecRequest,
-    typed: ClientReader,
+    started: Result<StartedExec>,
+    request: &ExecRequest,
+    reader: ClientReader,
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + use<> {
-    let (stdout, stderr) = (asked.attach_stdout, asked.attach_stderr);
+    let (stdout, stderr) = (request.attach_stdout, request.attach_stderr);
     // The keys were validated when the exec instance was created.
-    let keys = parse_detach_keys(&asked.detach_keys).unwrap_or_default();
-    let keys = asked.tty.then(|| DetachKeys::new(keys.as_deref()));
-    let typist = StdinForwarder { typed, keys, silence: StdinEofAction::from_flags(asked.attach_stdin, !asked.tty) };
-    let refused = move |words: &str| Ok(framing.encode_frame(Channel::Stdout, format!("{words}\r\n").as_bytes()));
-    let talk = async move {
-        let StartedExec { input, outputs } = match begun {
-            Ok(begun) => begun,
-            Err(failure) => return stream::iter([refused(failure.message())]).left_stream(),
+    let keys = parse_detach_keys(&request.detach_keys).unwrap_or_default();
+    let keys = request.tty.then(|| DetachKeys::new(keys.as_deref()));
+    let forwarder =
+        StdinForwarder { typed: reader, keys, silence: StdinEofAction::from_flags(request.attach_stdin, !request.tty) };
+    let error_frame =
+        move |message: &str| Ok(framing.encode_frame(Channel::Stdout, format!("{message}\r\n").as_bytes()));
+    let session = async move {
+        let StartedExec { input, outputs } = match started {
+            Ok(started) => started,
+            Err(failure) => return stream::iter([error_frame(failure.message())]).left_stream(),
         };
         let input = match input.await {
             Ok(Ok(input)) => input,
-            Ok(Err(error)) => return stream::iter([refused(&chain_of(&error))]).left_stream(),
+            Ok(Err(error)) => return stream::iter([error_frame(&chain_of(&error))]).left_stream(),
             Err(_) => {
-                return stream::iter([refused(
+                return stream::iter([error_frame(
                     "the exec process did not start: the server task supervising it \
                          ended unexpectedly",
                 )])
                 .left_stream();
             }
         };
-        let left = async move { typist.forward_until_detach(&input).await };
+        let detached = async move { forwarder.forward_until_detach(&input).await };
         let pieces = ReceiverStream::new(outputs).filter_map(move |output| {
-            let is_wanted = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
-            future::ready(Some(output).filter(|_| is_wanted).and_then(|output| frame_output(Ok(output), framing)))
+            let is_attached = if matches!(output, Output::Stderr(_)) { stderr } else { stdout };
+            future::ready(Some(output).filter(|_| is_attached).and_then(|output| frame_output(Ok(output), framing)))
         });
-        pieces.take_until(left).right_stream()
+        pieces.take_until(detached).right_stream()
     };
-    stream::once(talk).flatten()
+    stream::once(session).flatten()
 }
 
 /// `POST /exec/ID/resize`

@@ -35,7 +35,7 @@ pub(super) struct Execs(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    known: Mutex<VecDeque<Arc<Exec>>>,
+    instances: Mutex<VecDeque<Arc<Exec>>>,
     minders: TaskTracker,
     /// The task that keeps the server up after the most recent exit.
     lingering: Mutex<Option<AbortHandle>>,
@@ -44,7 +44,7 @@ struct Shared {
 /// One exec instance.
 pub(super) struct Exec {
     id: String,
-    pub(super) asked: ExecRequest,
+    pub(super) request: ExecRequest,
     pub(super) container: String,
     options: ExecOptions,
     state: Mutex<State>,
@@ -82,21 +82,26 @@ impl Execs {
     ///
     /// # Errors
     /// Too many exec processes are running.
-    pub(super) fn register_exec(&self, container: String, asked: ExecRequest, options: ExecOptions) -> Result<String> {
+    pub(super) fn register_exec(
+        &self,
+        container: String,
+        request: ExecRequest,
+        options: ExecOptions,
+    ) -> Result<String> {
         let id = random_id();
         let options = ExecOptions { id: Some(id.clone()), ..options };
-        let mut known = lock(&self.0.known);
-        if known.len() >= MAX_EXECS {
-            let oldest = known.iter().position(|exec| !exec.is_running());
+        let mut instances = lock(&self.0.instances);
+        if instances.len() >= MAX_EXECS {
+            let oldest = instances.iter().position(|exec| !exec.is_running());
             let busy = || {
                 Failure::new(
                     StatusCode::SERVICE_UNAVAILABLE,
                     "too many exec processes are running; stop some and try again",
                 )
             };
-            known.remove(oldest.ok_or_else(busy)?);
+            instances.remove(oldest.ok_or_else(busy)?);
         }
-        known.push_back(Arc::new(Exec { id: id.clone(), asked, container, options, state: Mutex::default() }));
+        instances.push_back(Arc::new(Exec { id: id.clone(), request, container, options, state: Mutex::default() }));
         Ok(id)
     }
 
@@ -105,15 +110,15 @@ impl Execs {
     /// # Errors
     /// The instance does not exist, or has been dropped.
     pub(super) fn find_exec(&self, id: &str) -> Result<Arc<Exec>> {
-        let found = lock(&self.0.known).iter().find(|exec| exec.id == id).cloned();
+        let found = lock(&self.0.instances).iter().find(|exec| exec.id == id).cloned();
         found.ok_or_else(|| Failure::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}")))
     }
 
     /// The IDs of a container's exec instances that have not exited.
     pub(super) fn active_ids_for_container(&self, id: &str) -> Option<Vec<String>> {
-        let known = lock(&self.0.known);
-        let own = known.iter().filter(|exec| exec.container == id && exec.exit_code().is_none());
-        let ids: Vec<String> = own.map(|exec| exec.id.clone()).collect();
+        let instances = lock(&self.0.instances);
+        let active = instances.iter().filter(|exec| exec.container == id && exec.exit_code().is_none());
+        let ids: Vec<String> = active.map(|exec| exec.id.clone()).collect();
         (!ids.is_empty()).then_some(ids)
     }
 
@@ -126,28 +131,28 @@ impl Execs {
         engine: Engine,
         exec: Arc<Exec>,
         size: Option<(u16, u16)>,
-        at_work: ActivityGuard,
+        activity: ActivityGuard,
     ) -> Result<StartedExec> {
         let options = exec.mark_starting(size)?;
-        let (begun, input) = oneshot::channel();
-        let (shown, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
+        let (started_tx, input) = oneshot::channel();
+        let (output_tx, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
         let execs = self.clone();
         drop(self.0.minders.spawn(async move {
-            supervise_exec(engine, exec, options, begun, shown).await;
-            execs.delay_idle_shutdown(at_work);
+            supervise_exec(engine, exec, options, started_tx, output_tx).await;
+            execs.delay_idle_shutdown(activity);
         }));
         Ok(StartedExec { input, outputs })
     }
 
     /// Keeps the server up for a while after an exec exits, replacing the timer of the previous one.
-    fn delay_idle_shutdown(&self, at_work: ActivityGuard) {
+    fn delay_idle_shutdown(&self, activity: ActivityGuard) {
         let lingering = self.0.minders.spawn(async move {
             sleep(LINGER_AFTER_EXIT).await;
-            drop(at_work);
+            drop(activity);
         });
-        let former = lock(&self.0.lingering).replace(lingering.abort_handle());
-        if let Some(former) = former {
-            former.abort();
+        let previous = lock(&self.0.lingering).replace(lingering.abort_handle());
+        if let Some(previous) = previous {
+            previous.abort();
         }
     }
 }
@@ -156,11 +161,11 @@ impl Exec {
     /// Marks the instance as starting and returns its options. Fails if it was already started.
     fn mark_starting(&self, size: Option<(u16, u16)>) -> Result<ExecOptions> {
         let mut state = lock(&self.state);
-        let refused = |words| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {words}", self.id)));
+        let conflict = |reason| Err(Failure::new(StatusCode::CONFLICT, format!("exec command {} {reason}", self.id)));
         match state.stage {
             ExecStage::Asked => state.stage = ExecStage::Starting,
-            ExecStage::Starting | ExecStage::Running { .. } => return refused("is already running"),
-            ExecStage::Ended(_) => return refused("has already run"),
+            ExecStage::Starting | ExecStage::Running { .. } => return conflict("is already running"),
+            ExecStage::Ended(_) => return conflict("has already run"),
         }
         let terminal_size = state.size.take().or(size).or(self.options.terminal_size);
         Ok(ExecOptions { terminal_size, ..self.options.clone() })
@@ -177,7 +182,7 @@ impl Exec {
         }
     }
 
-    /// Sets the size of its terminal, now or once it has one.
+    /// Sets the size of the exec's terminal, now or as soon as the terminal exists.
     pub(super) async fn resize_terminal(&self, rows: u16, columns: u16) {
         let input = {
             let mut state = lock(&self.state);
@@ -209,7 +214,7 @@ impl Exec {
 
     /// The response to `GET /exec/ID/json`.
     pub(super) fn to_inspect_response(&self) -> ExecInspect {
-        let mut words = self.options.args.iter().cloned();
+        let mut argv = self.options.args.iter().cloned();
         let pid = match lock(&self.state).stage {
             ExecStage::Running { pid, .. } => pid,
             ExecStage::Asked | ExecStage::Starting | ExecStage::Ended(_) => 0,
@@ -219,15 +224,15 @@ impl Exec {
             running: self.is_running(),
             exit_code: self.exit_code(),
             process_config: ProcessConfig {
-                tty: self.asked.tty,
-                entrypoint: words.next().unwrap_or_default(),
-                arguments: words.collect(),
-                privileged: self.asked.privileged,
-                user: self.asked.user.clone(),
+                tty: self.request.tty,
+                entrypoint: argv.next().unwrap_or_default(),
+                arguments: argv.collect(),
+                privileged: self.request.privileged,
+                user: self.request.user.clone(),
             },
-            open_stdin: self.asked.attach_stdin,
-            open_stderr: self.asked.attach_stderr,
-            open_stdout: self.asked.attach_stdout,
+            open_stdin: self.request.attach_stdin,
+            open_stderr: self.request.attach_stderr,
+            open_stdout: self.request.attach_stdout,
             can_remove: false,
             container_id: self.container.clone(),
             detach_keys: String::new(),
@@ -241,30 +246,30 @@ async fn supervise_exec(
     engine: Engine,
     exec: Arc<Exec>,
     options: ExecOptions,
-    begun: oneshot::Sender<Result<SessionInput, Error>>,
-    shown: mpsc::Sender<Output>,
+    started_tx: oneshot::Sender<Result<SessionInput, Error>>,
+    output_tx: mpsc::Sender<Output>,
 ) {
     let session = match engine.exec(&exec.container, options).await {
         Ok(session) => session,
         Err(error) => {
             exec.mark_exited(error.exit_code());
-            begun.send(Err(error)).ok();
+            started_tx.send(Err(error)).ok();
             return;
         }
     };
     exec.mark_running(&session).await;
-    begun.send(Ok(session.input())).ok();
-    let exit_code = forward_output(session, &shown).await;
+    started_tx.send(Ok(session.input())).ok();
+    let exit_code = forward_output(session, &output_tx).await;
     // Record the exit code before closing the output: a client inspects the exec as soon as the output ends.
     exec.mark_exited(exit_code);
 }
 
 /// Forwards output until the process exits, and returns the exit code. Closes its stdin when the client disconnects.
-async fn forward_output(mut session: AsyncSession, shown: &mpsc::Sender<Output>) -> i32 {
+async fn forward_output(mut session: AsyncSession, output_tx: &mpsc::Sender<Output>) -> i32 {
     let input = session.input();
     // Concurrent with the reading: a process may not accept input until its output is drained.
-    let mut left = pin!(async {
-        shown.closed().await;
+    let mut client_gone = pin!(async {
+        output_tx.closed().await;
         input.send(Input::EndOfStdin).await.ok();
     });
     let mut is_watched = true;
@@ -272,7 +277,7 @@ async fn forward_output(mut session: AsyncSession, shown: &mpsc::Sender<Output>)
         // Cancel safe: `next` loses nothing.
         let output = tokio::select! {
             output = session.next() => output,
-            () = &mut left, if is_watched => {
+            () = &mut client_gone, if is_watched => {
                 is_watched = false;
                 continue;
             }
@@ -280,7 +285,7 @@ async fn forward_output(mut session: AsyncSession, shown: &mpsc::Sender<Output>)
         match output {
             Ok(Some(Output::Ended(exit_code))) => return exit_code,
             // If the client has disconnected, the output is discarded.
-            Ok(Some(output)) => _ = shown.send(output).await,
+            Ok(Some(output)) => _ = output_tx.send(output).await,
             Ok(None) => return 0,
             Err(error) => return error.exit_code(),
         }
@@ -310,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_started_once_and_known_after_its_end() {
+    fn exec_starts_only_once_and_can_be_inspected_after_exit() {
         let execs = Execs::default();
         let id = add(&execs, "a");
         let exec = execs.find_exec(&id).unwrap();
@@ -320,16 +325,16 @@ mod tests {
         assert_eq!((exec.to_inspect_response().running, exec.to_inspect_response().exit_code), (true, None));
         exec.mark_exited(7);
         assert!(exec.mark_starting(None).unwrap_err().message().ends_with("has already run"));
-        let told = exec.to_inspect_response();
+        let inspected = exec.to_inspect_response();
         assert_eq!(
-            (told.running, told.exit_code, told.process_config.arguments),
+            (inspected.running, inspected.exit_code, inspected.process_config.arguments),
             (false, Some(7), vec!["-c".to_owned()])
         );
         assert_eq!(execs.active_ids_for_container("a"), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_server_stays_for_programs_and_a_while_for_how_the_last_has_ended() {
+    async fn running_and_recently_exited_execs_delay_idle_shutdown() {
         let directory = tempfile::tempdir().unwrap();
         let (execs, present) = (Execs::default(), watch::Sender::new(ActivityCounts::default()));
         let start = || {
@@ -337,11 +342,11 @@ mod tests {
             let at_work = PRESENT.sync_scope(present.clone(), ActivityGuard::for_exec);
             execs.start_exec(node(directory.path()).engine, exec, None, at_work).unwrap()
         };
-        let begun = [start(), start()];
+        let started = [start(), start()];
         assert_eq!(present.borrow().programs, 2);
-        // They end at once: there is no such container.
-        for begun in begun {
-            assert!(begun.input.await.unwrap().is_err());
+        // Both execs fail immediately, because the container does not exist.
+        for started in started {
+            assert!(started.input.await.unwrap().is_err());
         }
         let ended = Instant::now();
         present.subscribe().wait_for(|present| present.programs == 1).await.unwrap();
@@ -351,20 +356,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_takes_no_input_is_heard_when_its_client_has_left() {
-        let (session, mut far) = connected();
+    async fn exec_output_is_drained_after_client_disconnects_with_stdin_blocked() {
+        let (session, mut peer) = connected();
         assert!(session.input().send(Input::Stdin(&vec![0; 4 << 20])).now_or_never().is_none());
-        let (shown, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
+        let (output_tx, outputs) = mpsc::channel(OUTPUT_QUEUE_LEN);
         drop(outputs);
-        // More than the socket has room for.
-        let said = [&b"1\0\0\x01\0"[..], &[0_u8; 256][..]].concat().repeat(16 << 10);
-        let program = async move { far.write_all(&said).await.unwrap() };
-        let (exit_code, ()) = tokio::join!(forward_output(session, &shown), program);
+        // More than fits in the socket buffer.
+        let frames = [&b"1\0\0\x01\0"[..], &[0_u8; 256][..]].concat().repeat(16 << 10);
+        let program = async move { peer.write_all(&frames).await.unwrap() };
+        let (exit_code, ()) = tokio::join!(forward_output(session, &output_tx), program);
         assert_eq!(exit_code, 0);
     }
 
     #[test]
-    fn the_oldest_that_does_not_run_is_forgotten() {
+    fn full_exec_registry_evicts_oldest_exec_that_is_not_running() {
         let execs = Execs::default();
         let ids: Vec<String> = (0..MAX_EXECS).map(|_| add(&execs, "a")).collect();
         execs.find_exec(&ids[0]).unwrap().mark_starting(None).unwrap();
@@ -372,7 +377,7 @@ mod tests {
         assert!(
             execs.find_exec(&ids[0]).is_ok() && execs.find_exec(&ids[1]).is_err() && execs.find_exec(&last).is_ok()
         );
-        for exec in lock(&execs.0.known).iter() {
+        for exec in lock(&execs.0.instances).iter() {
             exec.mark_starting(None).ok();
         }
         execs.register_exec("a".to_owned(), ExecRequest::default(), ExecOptions::default()).unwrap_err();

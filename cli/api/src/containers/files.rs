@@ -44,9 +44,9 @@ impl ArchiveParams {
 pub(super) async fn stat_container_path(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(place): Query<ArchiveParams>,
+    Query(params): Query<ArchiveParams>,
 ) -> Result<impl IntoResponse> {
-    Ok([(PATH_STAT, path_stat_header(&node, &id, &place.into_required_path()?).await?)])
+    Ok([(PATH_STAT, path_stat_header(&node, &id, &params.into_required_path()?).await?)])
 }
 
 async fn path_stat_header(node: &Node, id: &str, path: &str) -> Result<HeaderValue> {
@@ -60,28 +60,28 @@ async fn path_stat_header(node: &Node, id: &str, path: &str) -> Result<HeaderVal
 pub(super) async fn get_archive(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(place): Query<ArchiveParams>,
+    Query(params): Query<ArchiveParams>,
 ) -> Result<Response> {
-    let path = place.into_required_path()?;
-    let told = path_stat_header(&node, &id, &path).await?;
+    let path = params.into_required_path()?;
+    let stat_header = path_stat_header(&node, &id, &path).await?;
     let packing = stream_blocking_response("application/x-tar", move |archive| {
         node.engine.copy_from_container(&id, &path, archive)
     });
-    let mut answer = packing.await?;
-    answer.headers_mut().insert(PATH_STAT, told);
-    Ok(answer)
+    let mut response = packing.await?;
+    response.headers_mut().insert(PATH_STAT, stat_header);
+    Ok(response)
 }
 
 /// `PUT /containers/ID/archive`
 pub(super) async fn put_archive(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(place): Query<ArchiveParams>,
+    Query(params): Query<ArchiveParams>,
     body: Body,
 ) -> Result<StatusCode> {
-    let owner = if place.copy_uid_gid.0 { Owner::User } else { Owner::OfArchive };
-    let replaces = !place.keeps_kinds.0;
-    let path = place.into_required_path()?;
+    let owner = if params.copy_uid_gid.0 { Owner::User } else { Owner::OfArchive };
+    let replaces = !params.keeps_kinds.0;
+    let path = params.into_required_path()?;
     read_body_blocking(body, move |archive| node.engine.copy_into_container(&id, &path, owner, replaces, archive))
         .await?;
     Ok(StatusCode::OK)
@@ -95,15 +95,15 @@ pub(super) async fn export_container(State(node): State<Node>, Path(id): Path<St
 
 /// `GET /containers/ID/changes`: streams changes as they are found.
 pub(super) async fn list_filesystem_changes(State(node): State<Node>, Path(id): Path<String>) -> Result<Response> {
-    stream_blocking_response("application/json", move |answer| {
-        let mut before = "[";
+    stream_blocking_response("application/json", move |writer| {
+        let mut separator = "[";
         node.engine.container_changes(&id, &mut |change| {
-            answer.write_all(mem::replace(&mut before, ",").as_bytes())?;
-            Ok(serde_json::to_writer(&mut *answer, &change)?)
+            writer.write_all(mem::replace(&mut separator, ",").as_bytes())?;
+            Ok(serde_json::to_writer(&mut *writer, &change)?)
         })?;
         // Go encodes a nil slice as `null`.
-        let end = if before == "[" { "null" } else { "]" };
-        answer.write_all(end.as_bytes()).map_err(Error::Pipe)
+        let end = if separator == "[" { "null" } else { "]" };
+        writer.write_all(end.as_bytes()).map_err(Error::Pipe)
     })
     .await
 }

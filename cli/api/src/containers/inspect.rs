@@ -56,18 +56,18 @@ pub(super) struct ListParams {
 pub(super) async fn list_containers(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<ListParams>,
+    Query(params): Query<ListParams>,
 ) -> Result<Response> {
     // Some clients always send a limit, with -1 meaning all.
-    let limit = parse_number_param::<i64>("limit", &asked.limit)?.and_then(|limit| usize::try_from(limit).ok());
+    let limit = parse_number_param::<i64>("limit", &params.limit)?.and_then(|limit| usize::try_from(limit).ok());
     let request = ListContainers {
-        all: asked.all.0,
+        all: params.all.0,
         limit: limit.filter(|limit| *limit > 0),
-        size: asked.size.0,
+        size: params.size.0,
         brief: false,
-        filters: parse_filters(Some(&asked.filters))?,
+        filters: parse_filters(Some(&params.filters))?,
     };
-    let told = run_for_request(move || {
+    let body = run_for_request(move || {
         let containers = node.engine.list_containers(&request)?;
         let images = || containers.iter().map(|container| container.image_id.as_str());
         let manifests = load_manifest_descriptors(&node.engine, images(), version)?;
@@ -84,7 +84,7 @@ pub(super) async fn list_containers(
             .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
         Ok::<_, Error>(text)
     });
-    Ok(([(header::CONTENT_TYPE, "application/json")], told.await?).into_response())
+    Ok(([(header::CONTENT_TYPE, "application/json")], body.await?).into_response())
 }
 
 /// The health field of a list entry in this API version.
@@ -122,10 +122,10 @@ pub(super) async fn inspect_container(
     Extension(execs): Extension<Execs>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<InspectParams>,
+    Query(params): Query<InspectParams>,
 ) -> Result<Json<Value>> {
     let inspected = run_for_request(move || {
-        let container = node.engine.inspect_container(&id, asked.size.0)?;
+        let container = node.engine.inspect_container(&id, params.size.0)?;
         let manifest =
             load_manifest_descriptors(&node.engine, [container.image.as_str()], version)?.into_values().next();
         Ok::<_, Error>((container, manifest))
@@ -139,24 +139,24 @@ fn inspect_json_for_api_version(mut container: Container, manifest: Option<&Desc
     if version < Version(45) {
         add_legacy_aliases(&mut container);
     }
-    let mut told = to_json_value(&container);
+    let mut response = to_json_value(&container);
     if version >= Version(52) {
-        remove_fields(&mut told["NetworkSettings"], &LEGACY_BRIDGE_FIELDS);
-        remove_empty_fields(&mut told["Config"], &["OnBuild"]);
+        remove_fields(&mut response["NetworkSettings"], &LEGACY_BRIDGE_FIELDS);
+        remove_empty_fields(&mut response["Config"], &["OnBuild"]);
     }
-    add_manifest_descriptor(&mut told, manifest);
-    told
+    add_manifest_descriptor(&mut response, manifest);
+    response
 }
 
 /// Before API 1.45, a container's short ID and hostname were listed among its network aliases.
 fn add_legacy_aliases(container: &mut Container) {
-    let own = [short_id(&container.id), &container.config.hostname];
+    let implicit_aliases = [short_id(&container.id), &container.config.hostname];
     for (name, network) in &mut container.network_settings.networks {
         if matches!(name.as_str(), "bridge" | "host" | "none") {
             continue;
         }
         let aliases = network.aliases.get_or_insert_default();
-        for name in own {
+        for name in implicit_aliases {
             if !aliases.iter().any(|alias| alias == name) {
                 aliases.push(name.to_owned());
             }
@@ -174,9 +174,9 @@ pub(super) struct TopParams {
 pub(super) async fn list_container_processes(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<TopParams>,
+    Query(params): Query<TopParams>,
 ) -> Result<Json<Top>> {
-    let options: Vec<String> = asked.ps_args.split_whitespace().map(str::to_owned).collect();
+    let options: Vec<String> = params.ps_args.split_whitespace().map(str::to_owned).collect();
     run_for_request(move || node.engine.top_container(&id, &options)).await.map(Json)
 }
 
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_tells_of_health_since_version_1_52() {
+    fn container_list_includes_health_since_api_1_52() {
         let health = |version, status: Option<&str>| {
             let found = status.map(|status| SummaryHealth { status: status.to_owned(), failing_streak: 0 });
             health_for_api_version(found, Version(version)).map(|health| health.status)
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_as_its_version_has_it() {
+    fn container_inspect_omits_legacy_fields_since_api_1_52() {
         let manifest = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
         let shaped = |version| inspect_json_for_api_version(Container::default(), Some(&manifest), Version(version));
         let (old, new) = (shaped(51), shaped(52));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_had_its_own_names_in_its_networks_until_version_1_44() {
+    fn container_inspect_lists_short_id_as_network_alias_until_api_1_44() {
         let aliases = |version, network: &str| {
             let mut container = Container { id: "0123456789abcdef".to_owned(), ..Container::default() };
             container.config.hostname = "0123456789ab".to_owned();

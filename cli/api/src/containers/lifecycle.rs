@@ -33,9 +33,9 @@ pub(super) struct StartParams {
 pub(super) async fn start_container(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<StartParams>,
+    Query(params): Query<StartParams>,
 ) -> Result<StatusCode> {
-    if !asked.checkpoint.is_empty() {
+    if !params.checkpoint.is_empty() {
         return Err(Error::new(
             ErrorKind::NotSupported,
             "checkpoint is not supported: skep does not create checkpoints",
@@ -72,14 +72,14 @@ impl StopParams {
 pub(super) async fn stop_container(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<StopParams>,
+    Query(params): Query<StopParams>,
 ) -> Result<StatusCode> {
-    let how = asked.into_stop_options()?;
+    let options = params.into_stop_options()?;
     run_for_request(move || {
         if !node.engine.container_status(&id)?.is_active() {
             return Ok(StatusCode::NOT_MODIFIED);
         }
-        node.engine.stop_container(&id, &how)?;
+        node.engine.stop_container(&id, &options)?;
         Ok::<_, Error>(StatusCode::NO_CONTENT)
     })
     .await
@@ -89,10 +89,10 @@ pub(super) async fn stop_container(
 pub(super) async fn restart_container(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<StopParams>,
+    Query(params): Query<StopParams>,
 ) -> Result<StatusCode> {
-    let how = asked.into_stop_options()?;
-    run_for_request(move || node.engine.restart_container(&id, &how)).await?;
+    let options = params.into_stop_options()?;
+    run_for_request(move || node.engine.restart_container(&id, &options)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -100,9 +100,9 @@ pub(super) async fn restart_container(
 pub(super) async fn kill_container(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<StopParams>,
+    Query(params): Query<StopParams>,
 ) -> Result<StatusCode> {
-    let signal = if asked.signal.is_empty() { "KILL".to_owned() } else { asked.signal };
+    let signal = if params.signal.is_empty() { "KILL".to_owned() } else { params.signal };
     run_for_request(move || node.engine.kill_container(&id, &signal)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -163,9 +163,9 @@ pub(super) async fn wait_for_container(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<WaitParams>,
+    Query(params): Query<WaitParams>,
 ) -> Result<Response> {
-    let until = match asked.condition.as_str() {
+    let until = match params.condition.as_str() {
         _ if version < Version(30) => WaitCondition::NotRunning,
         "" | "not-running" => WaitCondition::NotRunning,
         "next-exit" => WaitCondition::NextExit,
@@ -173,12 +173,12 @@ pub(super) async fn wait_for_container(
         other => return Err(Failure::bad_request(format!("invalid condition: {other:?}"))),
     };
     let ended = node.engine.wait(&id, until).await?;
-    let answer = ended.map(|ended| {
-        let told = match ended {
+    let body = ended.map(|ended| {
+        let response = match ended {
             Ok(exit_code) => json!({ "StatusCode": exit_code }),
             Err(error) => json!({ "StatusCode": -1, "Error": { "Message": chain_of(&error) } }),
         };
-        Ok::<_, Infallible>(Bytes::from(format!("{told}\n")))
+        Ok::<_, Infallible>(Bytes::from(format!("{response}\n")))
     });
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(stream::once(answer))).into_response())
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(stream::once(body))).into_response())
 }

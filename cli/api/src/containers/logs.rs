@@ -92,21 +92,21 @@ pub(super) async fn stream_container_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<LogsParams>,
+    Query(params): Query<LogsParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let options = asked.to_log_options(Timestamp::now())?;
-    let records = asked.negotiate_json_format(&headers, version)?;
+    let options = params.to_log_options(Timestamp::now())?;
+    let records = params.negotiate_json_format(&headers, version)?;
     let framing = Framing::for_terminal(node.engine.has_terminal(&id).await?);
     let entries = node.engine.logs(&id, options).await?;
     let pieces = entries.map(move |entry| {
         Ok::<_, Infallible>(match (entry, records) {
-            (Ok(entry), Some(records)) => records.encode_record(&asked.entry_to_json(&entry)),
+            (Ok(entry), Some(records)) => records.encode_record(&params.entry_to_json(&entry)),
             (Err(error), Some(records)) => records.encode_record(&json!({ "Error": chain_of(&error) })),
-            (Ok(entry), None) => framing.encode_frame(to_frame_channel(entry.stream), &asked.format_line(&entry)),
+            (Ok(entry), None) => framing.encode_frame(to_frame_channel(entry.stream), &params.format_line(&entry)),
             (Err(error), None) => {
-                let words = format!("Error grabbing logs: {}\n", chain_of(&error));
-                framing.encode_frame(Channel::Failure, words.as_bytes())
+                let message = format!("Error grabbing logs: {}\n", chain_of(&error));
+                framing.encode_frame(Channel::Failure, message.as_bytes())
             }
         })
     });
@@ -127,21 +127,21 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn asked(address: &str) -> LogsParams {
+    fn parse_params(address: &str) -> LogsParams {
         let uri = format!("/?{address}").parse().unwrap();
-        axum::extract::Query::try_from_uri(&uri).map(|axum::extract::Query(asked)| asked).unwrap()
+        axum::extract::Query::try_from_uri(&uri).map(|axum::extract::Query(params)| params).unwrap()
     }
 
     #[test]
-    fn what_is_asked_for_is_read_as_docker_reads_it() {
+    fn container_logs_query_is_parsed_like_docker() {
         let now = Timestamp::from_second(1_000_000).unwrap();
         let all = LogOptions::default();
-        assert_eq!(asked("stdout=1&stderr=true&tail=all&since=0&until=").to_log_options(now).unwrap(), all);
-        let some = asked("stderr=1&follow=1&tail=5&since=7.000000001").to_log_options(now).unwrap();
+        assert_eq!(parse_params("stdout=1&stderr=true&tail=all&since=0&until=").to_log_options(now).unwrap(), all);
+        let some = parse_params("stderr=1&follow=1&tail=5&since=7.000000001").to_log_options(now).unwrap();
         assert_eq!((some.follow, some.stdout, some.tail), (true, false, Some(5)));
         assert_eq!(some.since.unwrap().as_nanosecond(), 7_000_000_001);
-        asked("follow=1").to_log_options(now).unwrap_err();
-        let until = |text: &str| asked(&format!("stdout=1&until={text}")).to_log_options(now).unwrap().until;
+        parse_params("follow=1").to_log_options(now).unwrap_err();
+        let until = |text: &str| parse_params(&format!("stdout=1&until={text}")).to_log_options(now).unwrap().until;
         assert_eq!(until("-62135596800.000000000"), None, "Go's zero time");
         assert_eq!(until("7.000000001"), some.since);
     }
@@ -156,22 +156,25 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_an_object_for_who_asks_for_it() {
+    fn container_logs_format_json_yields_objects_since_api_1_54() {
         let records =
-            |address: &str, version| asked(address).negotiate_json_format(&HeaderMap::new(), Version(version));
+            |address: &str, version| parse_params(address).negotiate_json_format(&HeaderMap::new(), Version(version));
         assert_eq!((records("", 54).unwrap(), records("format=json", 53).unwrap()), (None, None));
         assert_eq!(records("format=json", 54).unwrap(), Some(JsonStreamFormat::DELIMITED));
         records("format=xml", 54).unwrap_err();
         let time = "1970-01-01T00:00:00.000000000Z";
-        assert_eq!(asked("").entry_to_json(&entry()), json!({"Line": "a b\n", "Source": "stdout", "Timestamp": time}));
-        assert_eq!(asked("details=1").entry_to_json(&entry())["Attrs"], json!([{"Key": "x", "Value": "1 2"}]));
+        assert_eq!(
+            parse_params("").entry_to_json(&entry()),
+            json!({"Line": "a b\n", "Source": "stdout", "Timestamp": time})
+        );
+        assert_eq!(parse_params("details=1").entry_to_json(&entry())["Attrs"], json!([{"Key": "x", "Value": "1 2"}]));
     }
 
     #[test]
-    fn the_time_is_first_and_the_line_last() {
+    fn container_log_line_has_timestamp_then_details_then_text() {
         let entry = entry();
-        assert_eq!(asked("").format_line(&entry), b"a b\n");
-        let told = asked("timestamps=1&details=1").format_line(&entry);
-        assert_eq!(told, b"1970-01-01T00:00:00.000000000Z x=1+2 a b\n");
+        assert_eq!(parse_params("").format_line(&entry), b"a b\n");
+        let formatted = parse_params("timestamps=1&details=1").format_line(&entry);
+        assert_eq!(formatted, b"1970-01-01T00:00:00.000000000Z x=1+2 a b\n");
     }
 }

@@ -132,33 +132,33 @@ pub(super) mod tests {
 
     /// A session, and the process's end of its socket.
     pub(in crate::containers) fn connected() -> (AsyncSession, tokio::net::UnixStream) {
-        let (near, far) = UnixStream::pair().unwrap();
-        far.set_nonblocking(true).unwrap();
-        let session = Session::remote(near, Arc::new(Program), true, true).unwrap();
-        (AsyncSession::new(session).unwrap(), tokio::net::UnixStream::from_std(far).unwrap())
+        let (local, peer) = UnixStream::pair().unwrap();
+        peer.set_nonblocking(true).unwrap();
+        let session = Session::remote(local, Arc::new(Program), true, true).unwrap();
+        (AsyncSession::new(session).unwrap(), tokio::net::UnixStream::from_std(peer).unwrap())
     }
 
     #[tokio::test]
-    async fn a_client_leaves_by_its_keys_or_in_silence_which_may_be_the_end_of_the_input() {
-        let (session, mut far) = connected();
+    async fn stdin_forwarder_handles_detach_keys_and_client_eof() {
+        let (session, mut peer) = connected();
         let input = session.input();
-        let typist = |typed: &'static [u8], keys, silence| StdinForwarder { typed: Box::new(typed), keys, silence };
-        let usual = Some(DetachKeys::new(None));
-        assert!(typist(b"ab\x10\x11c", usual, StdinEofAction::Leaves).forward_until_detach(&input).await);
-        assert!(!typist(b"c", None, StdinEofAction::Leaves).forward_until_detach(&input).await);
-        let mut said = [0; 13];
-        far.read_exact(&mut said).await.unwrap();
-        assert_eq!(&said, b"0\0\0\0\x02ab0\0\0\0\x01c");
+        let forwarder = |typed: &'static [u8], keys, silence| StdinForwarder { typed: Box::new(typed), keys, silence };
+        let default_keys = Some(DetachKeys::new(None));
+        assert!(forwarder(b"ab\x10\x11c", default_keys, StdinEofAction::Leaves).forward_until_detach(&input).await);
+        assert!(!forwarder(b"c", None, StdinEofAction::Leaves).forward_until_detach(&input).await);
+        let mut received = [0; 13];
+        peer.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"0\0\0\0\x02ab0\0\0\0\x01c");
         let mut end = [0; 5];
         tokio::select! {
-            _ = typist(b"", None, StdinEofAction::EndsInput).forward_until_detach(&input) => panic!("the program has not ended"),
-            read = far.read_exact(&mut end) => assert_eq!(read.unwrap(), 5),
+            _ = forwarder(b"", None, StdinEofAction::EndsInput).forward_until_detach(&input) => panic!("the program has not ended"),
+            read = peer.read_exact(&mut end) => assert_eq!(read.unwrap(), 5),
         }
         assert_eq!(&end, b"0\0\0\0\0");
     }
 
     #[tokio::test]
-    async fn who_is_cut_off_has_left_also_where_he_had_nothing_to_say() {
+    async fn stdin_forwarding_ends_on_read_error_even_if_eof_is_ignored() {
         let (session, _far) = connected();
         let input = session.input();
         for silence in [StdinEofAction::Nothing, StdinEofAction::Leaves] {

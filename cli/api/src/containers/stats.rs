@@ -35,32 +35,32 @@ pub(super) async fn stream_container_stats(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<StatsParams>,
+    Query(params): Query<StatsParams>,
 ) -> Result<Response> {
-    let goes_on = asked.stream.is_none_or(|stream| stream.0);
-    if goes_on && asked.one_shot.0 {
+    let is_streaming = params.stream.is_none_or(|stream| stream.0);
+    if is_streaming && params.one_shot.0 {
         return Err(Failure::bad_request("cannot have stream=true and one-shot=true"));
     }
     let samples = node.engine.stats(&id, SAMPLE_INTERVAL).await?;
     // The stream ends when the container does.
-    let told = samples.scan(None, |before: &mut Option<Stats>, sample| {
+    let stats_stream = samples.scan(None, |before: &mut Option<Stats>, sample| {
         let stats = sample.ok().map(|sample| to_docker_stats(sample, before.as_ref()));
         before.clone_from(&stats);
         future::ready(stats)
     });
-    let count = match (goes_on, asked.one_shot.0) {
+    let count = match (is_streaming, params.one_shot.0) {
         (true, _) => usize::MAX,
         (false, true) => 1,
         (false, false) => 2,
     };
-    let mut told = Box::pin(told.take(count));
-    let body = match goes_on {
-        true => Body::from_stream(told.map(move |stats| Ok::<_, Infallible>(stats_json_line(stats, version)))),
+    let mut stats_stream = Box::pin(stats_stream.take(count));
+    let body = match is_streaming {
+        true => Body::from_stream(stats_stream.map(move |stats| Ok::<_, Infallible>(stats_json_line(stats, version)))),
         false => {
-            let mut last = told.next().await.unwrap_or_default();
+            let mut last = stats_stream.next().await.unwrap_or_default();
             // For a container that is not running, a second sample adds nothing.
             if parse_json_time(&last.read).is_some() {
-                last = told.next().await.unwrap_or(last);
+                last = stats_stream.next().await.unwrap_or(last);
             }
             Body::from(stats_json_line(last, version))
         }

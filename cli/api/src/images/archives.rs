@@ -32,8 +32,8 @@ pub(super) async fn save_named_images(State(node): State<Node>, all: QueryPairs)
     stream_image_archive(node, all.of("names"), &all).await
 }
 
-async fn stream_image_archive(node: Node, names: Vec<String>, asked: &QueryPairs) -> Result<Response> {
-    let request = SaveImages { names, platform: parse_single_platform(&asked.of("platform"))? };
+async fn stream_image_archive(node: Node, names: Vec<String>, params: &QueryPairs) -> Result<Response> {
+    let request = SaveImages { names, platform: parse_single_platform(&params.of("platform"))? };
     transfer::stream_blocking_response("application/x-tar", move |archive| node.engine.save_images(&request, archive))
         .await
 }
@@ -46,20 +46,20 @@ pub(super) struct LoadParams {
 /// `POST /images/load`: as in Docker, errors are reported at the end of the stream.
 pub(super) async fn load_images(
     State(node): State<Node>,
-    Query(asked): Query<LoadParams>,
+    Query(params): Query<LoadParams>,
     all: QueryPairs,
     body: Body,
 ) -> Result<Response> {
     let request = LoadImages { platform: parse_single_platform(&all.of("platform"))?, names: None };
-    let is_quiet = asked.quiet.is_none_or(|quiet| quiet.0);
-    let lines = streams::progress(move |teller| async move {
-        let listener = Arc::clone(&teller);
+    let is_quiet = params.quiet.is_none_or(|quiet| quiet.0);
+    let lines = streams::progress(move |reporter| async move {
+        let listener = Arc::clone(&reporter);
         let loading = transfer::read_body_blocking(body, move |archive| {
             let progress: &dyn Progress = if is_quiet { &NoProgress } else { &*listener };
             node.engine.load_images(&request, archive, progress)
         });
         for text in loading.await?.iter().flat_map(words::loaded) {
-            teller.report(Line::stream(format!("{text}\n")));
+            reporter.report(Line::stream(format!("{text}\n")));
         }
         Ok::<(), Failure>(())
     });
@@ -73,31 +73,31 @@ pub(super) async fn load_images(
 /// `POST /images/create?fromSrc=…`: imports from the request body or a URL.
 pub(super) async fn import_image(
     node: Node,
-    asked: &CreateParams,
+    params: &CreateParams,
     changes: Vec<String>,
     body: Body,
 ) -> Result<Response> {
     let request = ImportImage {
-        reference: parse_repo_and_tag(&asked.repo, &asked.tag)?,
-        message: asked.message.clone(),
+        reference: parse_repo_and_tag(&params.repo, &params.tag)?,
+        message: params.message.clone(),
         changes,
-        platform: PlatformChoice::read(asked.platform.as_deref())?,
+        platform: PlatformChoice::read(params.platform.as_deref())?,
     };
-    if asked.from_src == "-" {
+    if params.from_src == "-" {
         let id = transfer::read_body_blocking(body, move |archive| node.engine.import_image(&request, archive)).await?;
         return Ok(transfer::stream_progress_response(stream::iter([Ok(Line::status(id))])));
     }
-    let url = match asked.from_src.contains("://") {
-        true => asked.from_src.clone(),
-        false => format!("http://{}", asked.from_src),
+    let url = match params.from_src.contains("://") {
+        true => params.from_src.clone(),
+        false => format!("http://{}", params.from_src),
     };
     if url.parse::<axum::http::Uri>().ok().is_none_or(|url| url.host().is_none_or(str::is_empty)) {
-        return Err(Failure::bad_request(format!("fromSrc={:?} is neither a URL nor \"-\"", asked.from_src)));
+        return Err(Failure::bad_request(format!("fromSrc={:?} is neither a URL nor \"-\"", params.from_src)));
     }
     let settings = RegistrySettings::for_environment(&node.environment);
-    let lines = streams::progress(move |teller| async move {
-        let id = node.engine.import_image_from(&url, &request, &settings, teller.clone()).await?;
-        teller.report(Line::status(id));
+    let lines = streams::progress(move |reporter| async move {
+        let id = node.engine.import_image_from(&url, &request, &settings, reporter.clone()).await?;
+        reporter.report(Line::status(id));
         Ok::<(), Failure>(())
     });
     Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(lines).await?))

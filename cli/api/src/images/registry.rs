@@ -30,12 +30,12 @@ pub(crate) async fn registry_options(node: &Node, headers: &HeaderMap) -> Result
 }
 
 /// `POST /images/create?fromImage=…`
-pub(super) async fn pull_image(node: Node, asked: &CreateParams, headers: &HeaderMap) -> Result<Response> {
-    let (reference, has_all) = parse_image_and_tag(&asked.from_image, &asked.tag)?;
-    let platform = PlatformChoice::read(asked.platform.as_deref())?;
+pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &HeaderMap) -> Result<Response> {
+    let (reference, has_all) = parse_image_and_tag(&params.from_image, &params.tag)?;
+    let platform = PlatformChoice::read(params.platform.as_deref())?;
     let mut options = registry_options(&node, headers).await?;
     platform.apply(&mut options);
-    let lines = streams::progress(move |teller| async move {
+    let lines = streams::progress(move |reporter| async move {
         let references = match has_all {
             true => node.engine.remote_tags(&reference, &options).await?,
             false => vec![reference.clone()],
@@ -43,19 +43,19 @@ pub(super) async fn pull_image(node: Node, asked: &CreateParams, headers: &Heade
         let mut up_to_date = true;
         for reference in &references {
             let (version, text) = words::pull_started_message(reference);
-            teller.announce(Line { id: Some(version), ..Line::status(text) });
-            let pulled = match node.engine.pull_image(reference, &options, &*teller).await {
+            reporter.announce(Line { id: Some(version), ..Line::status(text) });
+            let pulled = match node.engine.pull_image(reference, &options, &*reporter).await {
                 Err(error) if has_all && error.is_no_image() => {
-                    teller.report(Line::status(words::SKIPPED));
+                    reporter.report(Line::status(words::SKIPPED));
                     continue;
                 }
                 pulled => pulled?,
             };
-            teller.report(Line::status(format!("Digest: {}", pulled.digest)));
+            reporter.report(Line::status(format!("Digest: {}", pulled.digest)));
             up_to_date &= pulled.up_to_date;
         }
         let name = if has_all { reference.familiar_name() } else { reference.familiar_reference() };
-        teller.report(Line::status(words::pull_finished_message(&name, up_to_date)));
+        reporter.report(Line::status(words::pull_finished_message(&name, up_to_date)));
         Ok::<(), Failure>(())
     });
     // An error before the pull starts is returned as an HTTP status.
@@ -85,17 +85,17 @@ pub(super) struct PushParams {
 pub(super) async fn push_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
-    Query(asked): Query<PushParams>,
+    Query(params): Query<PushParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let (reference, has_all) = parse_image_and_tag(&name, &asked.tag)?;
+    let (reference, has_all) = parse_image_and_tag(&name, &params.tag)?;
     if reference.digest().is_some() {
         return Err(Failure::bad_request("cannot push a digest reference"));
     }
-    let platform = PlatformChoice::read(parse_platform_json(asked.platform.as_deref())?.as_deref())?;
+    let platform = PlatformChoice::read(parse_platform_json(params.platform.as_deref())?.as_deref())?;
     let options = registry_options(&node, &headers).await?;
-    let lines = streams::progress(move |teller| async move {
-        teller.report(Line::status(words::push_started_message(&reference)));
+    let lines = streams::progress(move |reporter| async move {
+        reporter.report(Line::status(words::push_started_message(&reference)));
         let references = match has_all {
             true => {
                 let engine = node.engine.clone();
@@ -104,11 +104,11 @@ pub(super) async fn push_image(
             false => vec![reference],
         };
         for reference in &references {
-            let pushed = node.engine.push_image(reference, &platform, &options, &*teller).await?;
+            let pushed = node.engine.push_image(reference, &platform, &options, &*reporter).await?;
             let tag = reference.tag().unwrap_or_default();
-            teller.report(Line::status(words::push_finished_message(tag, &pushed)));
+            reporter.report(Line::status(words::push_finished_message(tag, &pushed)));
             let aux = json!({ "Tag": tag, "Digest": pushed.digest, "Size": pushed.size });
-            teller.report(Line { progress_detail: Some(Detail::default()), aux: Some(aux), ..Line::default() });
+            reporter.report(Line { progress_detail: Some(Detail::default()), aux: Some(aux), ..Line::default() });
         }
         Ok::<(), Failure>(())
     });
@@ -126,13 +126,13 @@ pub(super) struct SearchParams {
 /// `GET /images/search`
 pub(super) async fn search_images(
     State(node): State<Node>,
-    Query(asked): Query<SearchParams>,
+    Query(params): Query<SearchParams>,
     headers: HeaderMap,
 ) -> Result<Json<Vec<Value>>> {
-    let invalid = |_| Failure::bad_request(format!("invalid limit specified: {:?}", asked.limit));
-    let limit = if asked.limit.is_empty() { 0 } else { asked.limit.parse::<i64>().map_err(invalid)? };
-    let filters = query::parse_filters(asked.filters.as_deref())?;
-    let request = SearchImages { term: asked.term, limit, filters };
+    let invalid = |_| Failure::bad_request(format!("invalid limit specified: {:?}", params.limit));
+    let limit = if params.limit.is_empty() { 0 } else { params.limit.parse::<i64>().map_err(invalid)? };
+    let filters = query::parse_filters(params.filters.as_deref())?;
+    let request = SearchImages { term: params.term, limit, filters };
     let found = node.engine.search_images(&request, &registry_options(&node, &headers).await?).await?;
     Ok(Json(found.into_iter().map(search_result_to_json).collect()))
 }
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_tag_all_of_a_repository_is_meant() {
+    fn image_param_without_tag_selects_all_tags_of_repository() {
         let digest = format!("sha256:{}", "0".repeat(64));
         let pinned = format!("app@{digest}");
         for (image, tag, expected) in [

@@ -39,39 +39,39 @@ pub(super) struct ListParams {
 pub(super) async fn list_images(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<ListParams>,
+    Query(params): Query<ListParams>,
 ) -> Result<Json<Vec<Value>>> {
-    let mut filters = query::parse_filters(asked.filters.as_deref())?;
-    if version < Version(41) && !asked.filter.is_empty() {
-        filters.add("reference", asked.filter);
+    let mut filters = query::parse_filters(params.filters.as_deref())?;
+    if version < Version(41) && !params.filter.is_empty() {
+        filters.add("reference", params.filter);
     }
-    let with_identity = asked.identity.0 && version >= Version(54);
-    if with_identity && !asked.manifests.0 {
+    let with_identity = params.identity.0 && version >= Version(54);
+    if with_identity && !params.manifests.0 {
         return Err(Failure::bad_request("conflicting options: identity requires manifests=1"));
     }
-    let (shared_size, manifests, containers) = (asked.shared_size.0, asked.manifests.0, version >= Version(51));
+    let (shared_size, manifests, containers) = (params.shared_size.0, params.manifests.0, version >= Version(51));
     let request = ListImages { name: None, filters, shared_size, manifests, containers };
-    let told = run_for_request(move || {
+    let response = run_for_request(move || {
         let mut images = node.engine.list_images(&request)?;
         images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
         let manifests = load_manifest_descriptors(&node.engine, images.iter().map(|image| image.id.as_str()), version)?;
         let shaped = |image: &Summary| summary_to_json(image, manifests.get(image.id.as_str()), with_identity);
         Ok::<_, Error>(images.iter().map(shaped).collect())
     });
-    told.await.map(Json)
+    response.await.map(Json)
 }
 
 fn summary_to_json(image: &Summary, manifest: Option<&Descriptor>, with_identity: bool) -> Value {
-    let mut told = to_json_value(image);
+    let mut summary = to_json_value(image);
     if let Some(manifest) = manifest {
-        told["Descriptor"] = to_json_value(manifest);
+        summary["Descriptor"] = to_json_value(manifest);
     }
     if let Some(identity) = build_image_identity_json(image.repo_digests.iter().flatten()).filter(|_| with_identity) {
-        for manifest in told["Manifests"].as_array_mut().into_iter().flatten() {
+        for manifest in summary["Manifests"].as_array_mut().into_iter().flatten() {
             manifest["ImageData"]["Identity"] = identity.clone();
         }
     }
-    told
+    summary
 }
 
 /// Manifest descriptors by image ID; empty for API versions that lack them.
@@ -86,7 +86,7 @@ pub(crate) fn load_manifest_descriptors<'a>(
     }
 }
 
-/// Where an image comes from: the repositories of registries that are known to have it.
+/// Builds the image's `Identity`: the registry repositories that are known to contain it.
 fn build_image_identity_json<'a>(digests: impl Iterator<Item = &'a String>) -> Option<Value> {
     let names = digests.filter_map(|digest| digest.parse().ok()).map(|name: Reference| name.name());
     let repositories: BTreeSet<String> = names.collect();
@@ -118,17 +118,17 @@ pub(super) async fn inspect_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
     version: Version,
-    Query(asked): Query<InspectParams>,
+    Query(params): Query<InspectParams>,
 ) -> Result<Json<Value>> {
-    let platform = parse_platform_json(asked.platform.as_deref())?;
-    if asked.manifests.0 && platform.is_some() {
-        let words = "conflicting options: manifests and platform options cannot both be set";
-        return Err(Failure::bad_request(words));
+    let platform = parse_platform_json(params.platform.as_deref())?;
+    if params.manifests.0 && platform.is_some() {
+        let message = "conflicting options: manifests and platform options cannot both be set";
+        return Err(Failure::bad_request(message));
     }
     let platform = PlatformChoice::read(platform.as_deref())?;
     let inspected = run_for_request(move || {
         let mut image = node.engine.inspect_image(&name, &platform)?;
-        if asked.manifests.0 {
+        if params.manifests.0 {
             image.manifests = Some(node.engine.image_manifests(&name)?);
         }
         image.descriptor = load_manifest_descriptors(&node.engine, [image.id.as_str()], version)?.into_values().next();
@@ -159,16 +159,16 @@ fn inspect_json_for_api_version(mut image: Image, version: Version) -> Value {
     if version < Version(44) {
         image.virtual_size = Some(image.size);
     }
-    let mut told = to_json_value(&image);
+    let mut response = to_json_value(&image);
     if version >= Version(52) {
-        remove_empty_fields(&mut told, &["Parent", "Comment", "DockerVersion", "Author"]);
+        remove_empty_fields(&mut response, &["Parent", "Comment", "DockerVersion", "Author"]);
         let unset = ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "User", "Volumes", "WorkingDir"];
-        remove_empty_fields(&mut told["Config"], &unset);
+        remove_empty_fields(&mut response["Config"], &unset);
     }
     if let Some(identity) = build_image_identity_json(image.repo_digests.iter()).filter(|_| version >= Version(53)) {
-        told["Identity"] = identity;
+        response["Identity"] = identity;
     }
-    told
+    response
 }
 
 /// `GET /images/NAME/attestations`
@@ -176,17 +176,17 @@ pub(super) async fn reject_attestations_request(version: Version) -> Failure {
     if version < Version(55) {
         return page_not_found().await;
     }
-    let words = "attestations are not supported: skep stores only the runnable image, not its attestations";
-    Error::new(ErrorKind::NotSupported, words).into()
+    let message = "attestations are not supported: skep stores only the runnable image, not its attestations";
+    Error::new(ErrorKind::NotSupported, message).into()
 }
 
 /// `GET /images/NAME/history`
 pub(super) async fn get_image_history(
     State(node): State<Node>,
     ImageName(name): ImageName,
-    Query(asked): Query<PlatformParams>,
+    Query(params): Query<PlatformParams>,
 ) -> Result<Json<Vec<HistoryItem>>> {
-    let platform = PlatformChoice::read(parse_platform_json(asked.platform.as_deref())?.as_deref())?;
+    let platform = PlatformChoice::read(parse_platform_json(params.platform.as_deref())?.as_deref())?;
     run_for_request(move || node.engine.image_history(&name, &platform)).await.map(Json)
 }
 
@@ -201,13 +201,13 @@ pub(super) struct TagParams {
 pub(super) async fn tag_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
-    Query(asked): Query<TagParams>,
+    Query(params): Query<TagParams>,
 ) -> Result<StatusCode> {
-    let target = parse_repo_and_tag(&asked.repo, &asked.tag)?;
+    let target = parse_repo_and_tag(&params.repo, &params.tag)?;
     let target = target.ok_or_else(|| Failure::bad_request("repo is required: it is the new name of the image"))?;
     if target.familiar_name() == "sha256" {
-        let words = "refusing to create an ambiguous tag using digest algorithm as name";
-        return Err(Failure::bad_request(words));
+        let message = "refusing to create an ambiguous tag using digest algorithm as name";
+        return Err(Failure::bad_request(message));
     }
     run_for_request(move || node.engine.tag_image(&name, &target)).await?;
     Ok(StatusCode::CREATED)
@@ -223,11 +223,11 @@ pub(super) struct RemoveParams {
 pub(super) async fn remove_image(
     State(node): State<Node>,
     ImageName(name): ImageName,
-    Query(asked): Query<RemoveParams>,
+    Query(params): Query<RemoveParams>,
     all: QueryPairs,
 ) -> Result<Json<Vec<Deleted>>> {
     let platform = PlatformChoice::read(parse_single_platform(&all.of("platforms"))?.as_deref())?;
-    run_for_request(move || node.engine.remove_image(&name, asked.force.0, &platform)).await.map(Json)
+    run_for_request(move || node.engine.remove_image(&name, params.force.0, &platform)).await.map(Json)
 }
 
 /// `POST /images/prune`
@@ -245,8 +245,8 @@ pub(super) async fn prune_build_cache(
 ) -> Result<Json<Value>> {
     let is_set = |limit: &str| all.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
     if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_set(limit)) {
-        let words = format!("{limit} is not supported: the build cache can only be pruned as a whole");
-        return Err(Error::new(ErrorKind::NotSupported, words).into());
+        let message = format!("{limit} is not supported: the build cache can only be pruned as a whole");
+        return Err(Error::new(ErrorKind::NotSupported, message).into());
     }
     let reclaimed = run_for_request(move || node.engine.prune_builds(&filters)).await?;
     let deleted = (reclaimed > 0).then_some(["buildah"]);
@@ -267,18 +267,18 @@ pub(super) struct CommitParams {
 /// `POST /commit`
 pub(super) async fn commit_container(
     State(node): State<Node>,
-    Query(asked): Query<CommitParams>,
+    Query(params): Query<CommitParams>,
     all: QueryPairs,
     OptionalBody(config): OptionalBody<Config>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let request = CommitContainer {
-        reference: parse_repo_and_tag(&asked.repo, &asked.tag)?,
-        container: asked.container,
-        author: asked.author,
-        comment: asked.comment,
+        reference: parse_repo_and_tag(&params.repo, &params.tag)?,
+        container: params.container,
+        author: params.author,
+        comment: params.comment,
         config,
         changes: all.of("changes"),
-        no_pause: asked.pause.is_some_and(|pause| !pause.0),
+        no_pause: params.pause.is_some_and(|pause| !pause.0),
     };
     let id = run_for_request(move || node.engine.commit_container(&request)).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_as_its_version_has_it() {
+    fn image_list_none_tags_and_virtual_size_depend_on_api_version() {
         let shaped = |version| {
             let mut image = Summary { repo_tags: Some(Vec::new()), virtual_size: Some(1), ..Summary::default() };
             adapt_summary_to_version(&mut image, Version(version));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_as_its_version_has_it() {
+    fn image_inspect_fields_depend_on_api_version() {
         let shaped = |version| {
             let image = Image { size: 7, author: "a".to_owned(), repo_digests: vec![digest()], ..Image::default() };
             inspect_json_for_api_version(image, Version(version))
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_says_where_images_come_from_if_it_is_asked_for() {
+    fn image_list_includes_identity_and_descriptor_only_on_request() {
         let manifest = Manifest { image_data: Some(ImageData::default()), ..Manifest::default() };
         let repo_digests = Some(vec![digest()]);
         let image = Summary { manifests: Some(vec![manifest]), repo_digests, ..Summary::default() };
@@ -339,8 +339,8 @@ mod tests {
             |with_identity| summary_to_json(&image, None, with_identity)["Manifests"][0]["ImageData"].clone();
         assert_eq!(of_manifest(true)["Identity"]["Pull"][0]["Repository"], "docker.io/library/app");
         assert_eq!(of_manifest(false).get("Identity"), None);
-        let known = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
-        assert_eq!(summary_to_json(&image, Some(&known), false)["Descriptor"]["digest"], "sha256:0");
+        let descriptor = Descriptor { digest: Some("sha256:0".to_owned()), ..Descriptor::default() };
+        assert_eq!(summary_to_json(&image, Some(&descriptor), false)["Descriptor"]["digest"], "sha256:0");
         assert_eq!(summary_to_json(&image, None, false).get("Descriptor"), None);
     }
 }

@@ -27,32 +27,32 @@ impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Counts as an open connection until dropped.
 pub(super) struct ConnectionPermit {
     present: watch::Sender<ActivityCounts>,
-    _place: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl ConnectionPermit {
-    pub(super) fn new(place: OwnedSemaphorePermit, present: &watch::Sender<ActivityCounts>) -> Self {
-        present.send_modify(|present| present.guests += 1);
-        Self { present: present.clone(), _place: place }
+    pub(super) fn new(slot: OwnedSemaphorePermit, present: &watch::Sender<ActivityCounts>) -> Self {
+        present.send_modify(|present| present.active += 1);
+        Self { present: present.clone(), _slot: slot }
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.present.send_modify(|present| present.guests -= 1);
+        self.present.send_modify(|present| present.active -= 1);
     }
 }
 
 /// A connection. Its final owner, for example after an upgrade, releases the permit by dropping it.
 pub(super) struct Connection {
     stream: Box<dyn Stream>,
-    /// `None` once it is dropped.
-    guest: Option<ConnectionPermit>,
+    /// `None` once the connection is dropped.
+    permit: Option<ConnectionPermit>,
 }
 
 impl Connection {
-    pub(super) fn new(stream: Box<dyn Stream>, guest: ConnectionPermit) -> Self {
-        Self { stream, guest: Some(guest) }
+    pub(super) fn new(stream: Box<dyn Stream>, permit: ConnectionPermit) -> Self {
+        Self { stream, permit: Some(permit) }
     }
 
     /// A duplicate of the file descriptor, if this is a Unix socket.
@@ -65,11 +65,11 @@ impl Connection {
 impl Drop for Connection {
     /// The kernel resets a socket that is closed with unread data, and the client may then lose the last response.
     fn drop(&mut self) {
-        let (Some(guest), Ok(runtime)) = (self.guest.take(), Handle::try_current()) else { return };
+        let (Some(permit), Ok(runtime)) = (self.permit.take(), Handle::try_current()) else { return };
         let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
         runtime.spawn(async move {
             timeout(LINGER_TIMEOUT, shutdown_and_drain(stream)).await.ok();
-            drop(guest);
+            drop(permit);
         });
     }
 }
@@ -125,28 +125,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_still_talks_at_the_end_hears_the_last_word() {
+    async fn lingering_close_delivers_response_despite_unread_input() {
         let present = watch::Sender::new(ActivityCounts::default());
-        let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        let (near, mut far) = UnixStream::pair().unwrap();
-        let mut connection = Connection::new(Box::new(near), ConnectionPermit::new(place, &present));
-        far.write_all(b"typed").await.unwrap();
+        let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+        let (server, mut client) = UnixStream::pair().unwrap();
+        let mut connection = Connection::new(Box::new(server), ConnectionPermit::new(slot, &present));
+        client.write_all(b"typed").await.unwrap();
         connection.write_all(b"answer").await.unwrap();
         drop(connection);
-        let mut heard = String::new();
-        far.read_to_string(&mut heard).await.unwrap();
-        assert_eq!(heard, "answer");
-        drop(far);
-        present.subscribe().wait_for(|present| present.guests == 0).await.unwrap();
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "answer");
+        drop(client);
+        present.subscribe().wait_for(|present| present.active == 0).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_stands_still_in_the_middle_of_a_request_may_end_it() {
+    async fn lingering_close_lets_stalled_client_finish_its_request() {
         let present = watch::Sender::new(ActivityCounts::default());
-        let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        let (near, mut far) = tokio::io::duplex(8);
-        drop(Connection::new(Box::new(near), ConnectionPermit::new(place, &present)));
+        let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+        let (server, mut client) = tokio::io::duplex(8);
+        drop(Connection::new(Box::new(server), ConnectionPermit::new(slot, &present)));
         tokio::time::sleep(Duration::from_secs(3)).await;
-        far.write_all(b"more than there is room for").await.unwrap();
+        client.write_all(b"more than there is room for").await.unwrap();
     }
 }

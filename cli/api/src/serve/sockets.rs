@@ -28,7 +28,7 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent data may remain unacknowledged.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A socket that listens.
+/// A listening socket.
 pub(super) enum ListeningSocket {
     /// The socket file is dropped first: its inode number cannot be reused while the socket is open.
     Unix {
@@ -53,15 +53,19 @@ impl ListeningSocket {
     ///
     /// # Errors
     /// The socket cannot be opened, or TCP has no access policy.
-    pub(super) async fn open(listening: Listening, terms: &ServeOptions, run_root: &Path) -> Result<Self, ServeError> {
+    pub(super) async fn open(
+        listening: Listening,
+        options: &ServeOptions,
+        run_root: &Path,
+    ) -> Result<Self, ServeError> {
         match listening {
             Listening::Unix(path) => {
-                let made = bind_unix_socket(&path, terms, run_root).await;
-                let (listener, name) = made.map_err(listen_error(format!("unix://{}", path.display())))?;
+                let bound = bind_unix_socket(&path, options, run_root).await;
+                let (listener, name) = bound.map_err(listen_error(format!("unix://{}", path.display())))?;
                 Ok(Self::Unix { _name: Some(name), listener })
             }
             Listening::Tcp(address) => {
-                let tls = terms.tcp.tls_acceptor(address)?;
+                let tls = options.tcp.tls_acceptor(address)?;
                 let listener = TcpListener::bind(address).await.map_err(listen_error(format!("tcp://{address}")))?;
                 Ok(Self::Tcp { listener, tls })
             }
@@ -74,7 +78,7 @@ impl ListeningSocket {
                     }
                     _ => {
                         let (listener, address) = tcp_listener_from_fd(socket).map_err(unusable())?;
-                        Ok(Self::Tcp { listener, tls: terms.tcp.tls_acceptor(address)? })
+                        Ok(Self::Tcp { listener, tls: options.tcp.tls_acceptor(address)? })
                     }
                 }
             }
@@ -124,13 +128,13 @@ impl TcpClients {
                 tracing::warn!(%address, "any client that can reach this address has full control of this host");
                 Ok(None)
             }
-            Self::Asked(shown) => shown.as_ref().map(Identity::build_tls_acceptor).transpose(),
+            Self::Asked(identity) => identity.as_ref().map(Identity::build_tls_acceptor).transpose(),
         }
     }
 }
 
-fn listen_error(place: String) -> impl FnOnce(io::Error) -> ServeError {
-    move |source| ServeError::Listen { place, source }
+fn listen_error(address: String) -> impl FnOnce(io::Error) -> ServeError {
+    move |source| ServeError::Listen { place: address, source }
 }
 
 fn unix_listener_from_fd(socket: OwnedFd) -> io::Result<UnixListener> {
@@ -224,7 +228,7 @@ async fn lock_directory(directory: &Path) -> io::Result<File> {
 }
 
 async fn remove_stale_socket(path: &Path) -> io::Result<()> {
-    let refused = |kind, words: &str| Err(io::Error::new(kind, words));
+    let refused = |kind, message: &str| Err(io::Error::new(kind, message));
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Ok(found) if found.file_type().is_socket() => {}
@@ -251,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_is_taken_over_only_where_nobody_answers() {
+    async fn existing_api_socket_is_replaced_only_if_stale() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("below/docker.sock");
         let first = open(&path).await.unwrap();
@@ -260,7 +264,7 @@ mod tests {
         assert!(matches!(&refused, ServeError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse));
         drop(first);
         assert!(!path.exists());
-        // What a killed server leaves.
+        // A stale socket file, as left by a killed server.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         let next = open(&path).await.unwrap();
         fs::remove_file(&path).unwrap();
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_is_no_socket_stays() {
+    async fn regular_file_at_api_socket_path_is_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         fs::write(&path, "text").unwrap();
@@ -280,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_listens_already_is_served() {
+    async fn inherited_api_socket_accepts_connections_and_is_not_unlinked() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("docker.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();

@@ -20,7 +20,7 @@ pub struct TlsFiles {
     pub authorities: PathBuf,
     /// The server's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
@@ -52,7 +52,7 @@ pub struct Identity {
     pub origin: PathBuf,
     /// The server's certificate, followed by any intermediate certificates.
     pub certificate: Vec<u8>,
-    /// Its key.
+    /// The certificate's private key.
     pub key: Vec<u8>,
 }
 
@@ -112,32 +112,32 @@ mod tests {
     use crate::serve::sockets::ListeningSocket;
     use crate::serve::{Listening, ServeOptions, TcpClients};
 
-    /// A certificate that vouches for itself, on either side.
+    /// Writes a self-signed certificate, used by both server and client.
     fn files(directory: &Path) -> TlsFiles {
-        let made = rcgen::generate_simple_self_signed(["docker".to_owned()]).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["docker".to_owned()]).unwrap();
         let (certificate, key) = (directory.join("cert.pem"), directory.join("key.pem"));
-        fs::write(&certificate, made.cert.pem()).unwrap();
-        fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+        fs::write(&certificate, generated.cert.pem()).unwrap();
+        fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
         TlsFiles { authorities: certificate.clone(), certificate, key }
     }
 
     #[tokio::test]
-    async fn only_who_shows_a_certificate_is_let_in() {
+    async fn api_mutual_tls_accepts_only_trusted_client_certificates() {
         let directory = tempfile::tempdir().unwrap();
-        let (own, strange) = (files(directory.path()), tempfile::tempdir().unwrap());
-        let acceptor = own.build_tls_acceptor().unwrap();
-        let strangers = files(strange.path());
+        let (trusted, untrusted_dir) = (files(directory.path()), tempfile::tempdir().unwrap());
+        let acceptor = trusted.build_tls_acceptor().unwrap();
+        let untrusted = files(untrusted_dir.path());
         let identities = [
-            (Some((own.certificate.as_path(), own.key.as_path())), true),
-            (Some((strangers.certificate.as_path(), strangers.key.as_path())), false),
+            (Some((trusted.certificate.as_path(), trusted.key.as_path())), true),
+            (Some((untrusted.certificate.as_path(), untrusted.key.as_path())), false),
             (None, false),
         ];
         for (identity, is_let_in) in identities {
-            let client = skep_image::tls_client(std::slice::from_ref(&own.authorities), identity, true).unwrap();
-            let (near, far) = tokio::io::duplex(1 << 14);
+            let client = skep_image::tls_client(std::slice::from_ref(&trusted.authorities), identity, true).unwrap();
+            let (client_end, server_end) = tokio::io::duplex(1 << 14);
             let name = ServerName::try_from("docker").unwrap();
             let connector = TlsConnector::from(Arc::new(client));
-            let (accepted, _connected) = tokio::join!(acceptor.accept(far), connector.connect(name, near));
+            let (accepted, _connected) = tokio::join!(acceptor.accept(server_end), connector.connect(name, client_end));
             assert_eq!(accepted.is_ok(), is_let_in, "{identity:?}");
         }
     }
@@ -145,12 +145,12 @@ mod tests {
     /// Both ends of a connection, the server's first.
     async fn connected() -> (Box<dyn Stream>, TlsStream<TcpStream>) {
         let directory = tempfile::tempdir().unwrap();
-        let own = files(directory.path());
-        let identity = Some((own.certificate.as_path(), own.key.as_path()));
-        let client = skep_image::tls_client(std::slice::from_ref(&own.authorities), identity, true).unwrap();
+        let tls_files = files(directory.path());
+        let identity = Some((tls_files.certificate.as_path(), tls_files.key.as_path()));
+        let client = skep_image::tls_client(std::slice::from_ref(&tls_files.authorities), identity, true).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let terms = ServeOptions { tcp: TcpClients::Certified(own.clone()), ..ServeOptions::default() };
+        let terms = ServeOptions { tcp: TcpClients::Certified(tls_files.clone()), ..ServeOptions::default() };
         let socket = ListeningSocket::open(Listening::Open(listener.into()), &terms, directory.path()).await.unwrap();
         let connecting = async {
             let stream = TcpStream::connect(address).await.unwrap();
@@ -160,26 +160,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_hangs_up_is_noticed_in_silence_and_who_says_no_more_is_not_taken_for_gone() {
-        let (mut near, mut far) = connected().await;
-        far.shutdown().await.unwrap();
-        assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
-        near.flush().await.unwrap();
-        near.write_all(b"rest").await.unwrap();
-        near.shutdown().await.unwrap();
-        let mut heard = String::new();
-        far.read_to_string(&mut heard).await.unwrap();
-        assert_eq!(heard, "rest");
-        let (near, far) = connected().await;
-        // Closed so, a connection is lost at once.
-        set_socket_linger(far.get_ref().0, Some(Duration::ZERO)).unwrap();
-        drop(far);
-        let shown = write_output(stream::pending(), near, Duration::from_millis(1));
-        timeout(Duration::from_secs(20), shown).await.unwrap().unwrap_err();
+    async fn api_tls_stream_survives_half_close_and_detects_idle_disconnect() {
+        let (mut server, mut client) = connected().await;
+        client.shutdown().await.unwrap();
+        assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
+        server.flush().await.unwrap();
+        server.write_all(b"rest").await.unwrap();
+        server.shutdown().await.unwrap();
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "rest");
+        let (server, client) = connected().await;
+        // With a zero linger time, closing resets the connection immediately.
+        set_socket_linger(client.get_ref().0, Some(Duration::ZERO)).unwrap();
+        drop(client);
+        let writing = write_output(stream::pending(), server, Duration::from_millis(1));
+        timeout(Duration::from_secs(20), writing).await.unwrap().unwrap_err();
     }
 
     #[test]
-    fn a_file_that_is_of_no_use_is_named() {
+    fn invalid_api_tls_key_error_names_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let files = files(directory.path());
         fs::write(&files.key, "nothing").unwrap();

@@ -75,9 +75,9 @@ struct LeaveParams {
     force: Flag,
 }
 
-async fn leave_swarm(State(node): State<Node>, Query(asked): Query<LeaveParams>) -> Result<()> {
+async fn leave_swarm(State(node): State<Node>, Query(params): Query<LeaveParams>) -> Result<()> {
     if let Some(warning) =
-        node.engine.swarm_leave(asked.force.0, &node.program).await.map_err(conflict_as_unavailable)?
+        node.engine.swarm_leave(params.force.0, &node.program).await.map_err(conflict_as_unavailable)?
     {
         // Clients expect no response body.
         tracing::warn!(warning, "this node has left the swarm");
@@ -96,15 +96,15 @@ struct UpdateParams {
 
 async fn update_swarm(
     State(node): State<Node>,
-    Query(asked): Query<UpdateParams>,
+    Query(params): Query<UpdateParams>,
     Body(spec): Body<SwarmSpec>,
 ) -> Result<()> {
     let rotations = Rotations {
-        worker_token: asked.rotate_worker_token.0,
-        manager_token: asked.rotate_manager_token.0,
-        unlock_key: asked.rotate_manager_unlock_key.0,
+        worker_token: params.rotate_worker_token.0,
+        manager_token: params.rotate_manager_token.0,
+        unlock_key: params.rotate_manager_unlock_key.0,
     };
-    let version = asked.version.parse_object_version("swarm")?;
+    let version = params.version.parse_object_version("swarm")?;
     Ok(node.engine.swarm().await?.replace_spec(version, &spec, rotations).await?)
 }
 

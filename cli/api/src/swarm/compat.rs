@@ -11,37 +11,37 @@ pub(super) const ALL_FIELDS_SINCE: Version = Version(48);
 
 /// Copies from the current spec the fields that a client of `version` does not know, and so cannot have meant to
 /// remove.
-pub(super) fn preserve_newer_fields(version: Version, asked: &mut ContainerSpec, told: ContainerSpec) {
+pub(super) fn preserve_newer_fields(version: Version, requested: &mut ContainerSpec, current: ContainerSpec) {
     if version < Version(46) {
-        asked.oom_score_adj = asked.oom_score_adj.or(told.oom_score_adj);
+        requested.oom_score_adj = requested.oom_score_adj.or(current.oom_score_adj);
     }
     if version < Version(44)
-        && let (Some(asked), Some(told)) = (&mut asked.healthcheck, told.healthcheck)
+        && let (Some(requested), Some(current)) = (&mut requested.healthcheck, current.healthcheck)
     {
-        asked.start_interval = asked.start_interval.or(told.start_interval);
+        requested.start_interval = requested.start_interval.or(current.start_interval);
     }
-    for told in told.mounts.into_iter().flatten() {
-        let mut mounts = asked.mounts.iter_mut().flatten();
-        if let Some(asked) =
-            mounts.find(|it| it.kind == told.kind && it.source == told.source && it.target == told.target)
+    for current in current.mounts.into_iter().flatten() {
+        let mut mounts = requested.mounts.iter_mut().flatten();
+        if let Some(requested) =
+            mounts.find(|it| it.kind == current.kind && it.source == current.source && it.target == current.target)
         {
-            preserve_newer_mount_fields(version, asked, told);
+            preserve_newer_mount_fields(version, requested, current);
         }
     }
 }
 
-fn preserve_newer_mount_fields(version: Version, asked: &mut Mount, told: Mount) {
-    let bind = told.bind_options.unwrap_or_default();
+fn preserve_newer_mount_fields(version: Version, requested: &mut Mount, current: Mount) {
+    let bind = current.bind_options.unwrap_or_default();
     if version < Version(42) && bind.create_mountpoint == Some(true) {
-        asked.bind_options.get_or_insert_default().create_mountpoint.get_or_insert(true);
+        requested.bind_options.get_or_insert_default().create_mountpoint.get_or_insert(true);
     }
     if version < Version(45)
-        && let Some(subpath) = told.volume_options.and_then(|options| options.subpath)
+        && let Some(subpath) = current.volume_options.and_then(|options| options.subpath)
     {
-        asked.volume_options.get_or_insert_default().subpath.get_or_insert(subpath);
+        requested.volume_options.get_or_insert_default().subpath.get_or_insert(subpath);
     }
-    if version < ALL_FIELDS_SINCE && asked.image_options.is_none() {
-        asked.image_options = told.image_options;
+    if version < ALL_FIELDS_SINCE && requested.image_options.is_none() {
+        requested.image_options = current.image_options;
     }
 }
 
@@ -53,17 +53,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_knows_of_something_takes_it_away() {
-        let told = json!({
+    fn service_update_preserves_fields_newer_than_client_api_version() {
+        let current = json!({
             "OomScoreAdj": 5, "Healthcheck": {"StartInterval": 7},
             "Mounts": [{"Source": "data", "Target": "/a", "VolumeOptions": {"Subpath": "own"}}],
         });
         let written = json!({"Healthcheck": {}, "Mounts": [{"Source": "data", "Target": "/a"}]});
-        let [told, written] = [told, written].map(|spec| from_value::<ContainerSpec>(spec).unwrap());
-        for (version, expected) in [(Version(41), &told), (Version(46), &written)] {
-            let mut asked = written.clone();
-            preserve_newer_fields(version, &mut asked, told.clone());
-            assert_eq!(&asked, expected);
+        let [current, written] = [current, written].map(|spec| from_value::<ContainerSpec>(spec).unwrap());
+        for (version, expected) in [(Version(41), &current), (Version(46), &written)] {
+            let mut requested = written.clone();
+            preserve_newer_fields(version, &mut requested, current.clone());
+            assert_eq!(&requested, expected);
         }
     }
 }

@@ -62,26 +62,26 @@ pub(super) async fn stream_service_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<LogsParams>,
+    Query(params): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = asked.to_read_logs_request()?;
+    let read = params.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let service = swarm.service(&id).await?;
     let framing = framing_for_task(&service.spec.task_template);
-    stream_merged_logs(swarm, &service.id, &read, framing, version, &asked).await
+    stream_merged_logs(swarm, &service.id, &read, framing, version, &params).await
 }
 
 pub(super) async fn stream_task_logs(
     State(node): State<Node>,
     version: Version,
     Path(id): Path<String>,
-    Query(asked): Query<LogsParams>,
+    Query(params): Query<LogsParams>,
 ) -> Result<Response> {
-    let read = asked.to_read_logs_request()?;
+    let read = params.to_read_logs_request()?;
     let swarm = node.engine.swarm().await?;
     let task = swarm.task(&id).await?;
     let framing = framing_for_task(&task.spec);
-    stream_merged_logs(swarm, &task.id, &read, framing, version, &asked).await
+    stream_merged_logs(swarm, &task.id, &read, framing, version, &params).await
 }
 
 fn framing_for_task(task: &TaskSpec) -> Framing {
@@ -94,15 +94,15 @@ async fn stream_merged_logs(
     read: &ReadServiceLogs,
     framing: Framing,
     version: Version,
-    asked: &LogsParams,
+    params: &LogsParams,
 ) -> Result<Response> {
     let lines = swarm.service_logs(id, read).await?;
-    let details = asked.details.0.then(BTreeMap::new);
-    let writer = LogFormatter { swarm, framing, timestamps: asked.timestamps.0, details };
+    let details = params.details.0.then(BTreeMap::new);
+    let writer = LogFormatter { swarm, framing, timestamps: params.timestamps.0, details };
     let pieces = stream::unfold((lines, writer), async |(mut lines, mut writer)| {
         loop {
-            let said = lines.next().await?;
-            if let Some(piece) = writer.encode_log_frame(said).await {
+            let entry = lines.next().await?;
+            if let Some(piece) = writer.encode_log_frame(entry).await {
                 return Some((Ok::<_, Infallible>(piece), (lines, writer)));
             }
         }
@@ -121,8 +121,8 @@ struct LogFormatter {
 }
 
 impl LogFormatter {
-    async fn encode_log_frame(&mut self, said: Result<ServiceLog, Error>) -> Option<Bytes> {
-        match said {
+    async fn encode_log_frame(&mut self, entry: Result<ServiceLog, Error>) -> Option<Bytes> {
+        match entry {
             Ok(ServiceLog::Line(line)) => {
                 let channel = match line.stream {
                     LogStream::Stdout => Channel::Stdout,
@@ -137,22 +137,22 @@ impl LogFormatter {
                 None
             }
             Err(error) => {
-                let words = format!("Error grabbing logs: {}\n", chain_of(&error));
-                Some(self.framing.encode_frame(Channel::Failure, words.as_bytes()))
+                let message = format!("Error grabbing logs: {}\n", chain_of(&error));
+                Some(self.framing.encode_frame(Channel::Failure, message.as_bytes()))
             }
         }
     }
 
     async fn details_prefix(&mut self, line: &ServiceLogLine) -> String {
-        let Some(known) = &mut self.details else { return String::new() };
-        if let Some(details) = known.get(&line.task_id) {
+        let Some(cache) = &mut self.details else { return String::new() };
+        if let Some(details) = cache.get(&line.task_id) {
             return details.clone();
         }
         // A removed task no longer has details of its own.
         let mut details = self.swarm.log_details(&line.task_id).await.unwrap_or_default();
-        let place = [("node", &line.node_id), ("service", &line.service_id), ("task", &line.task_id)];
-        details.extend(place.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.clone())));
-        known.entry(line.task_id.clone()).or_insert(prefix(&escaped(&details))).clone()
+        let ids = [("node", &line.node_id), ("service", &line.service_id), ("task", &line.task_id)];
+        details.extend(ids.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.clone())));
+        cache.entry(line.task_id.clone()).or_insert(prefix(&escaped(&details))).clone()
     }
 }
 
@@ -166,25 +166,25 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn asked(stdout: bool, stderr: bool, tail: &str) -> Result<ReadServiceLogs> {
+    fn convert_params(stdout: bool, stderr: bool, tail: &str) -> Result<ReadServiceLogs> {
         let (stdout, stderr) = (Flag(stdout), Flag(stderr));
         LogsParams { stdout, stderr, tail: tail.to_owned(), since: "0".to_owned(), ..LogsParams::default() }
             .to_read_logs_request()
     }
 
     #[test]
-    fn what_is_asked_for_is_read_before_anybody_is_asked() {
+    fn service_logs_query_is_parsed_and_validated() {
         let all = ReadServiceLogs { since: Some(Timestamp::UNIX_EPOCH), ..ReadServiceLogs::default() };
-        assert_eq!(asked(true, true, "all").unwrap(), all);
+        assert_eq!(convert_params(true, true, "all").unwrap(), all);
         let last = ReadServiceLogs { tail: Some(5), stream: Some(LogStream::Stderr), ..all };
-        assert_eq!(asked(false, true, "5").unwrap(), last);
+        assert_eq!(convert_params(false, true, "5").unwrap(), last);
         for (stdout, tail) in [(false, ""), (true, "-1"), (true, "few")] {
-            asked(stdout, false, tail).unwrap_err();
+            convert_params(stdout, false, tail).unwrap_err();
         }
     }
 
     #[test]
-    fn the_time_is_first_and_the_line_last() {
+    fn service_log_line_has_timestamp_then_details_then_text() {
         let line = ServiceLogLine {
             service_id: "s".to_owned(),
             task_id: "t".to_owned(),

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_a_number() {
+    fn swarm_object_version_param_must_be_unsigned_integer() {
         assert_eq!(
             ObjectVersionParam("18446744073709551615".to_owned()).parse_object_version("node").unwrap(),
             u64::MAX

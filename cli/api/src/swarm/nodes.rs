@@ -36,10 +36,10 @@ struct UpdateParams {
 async fn update_node(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<UpdateParams>,
+    Query(params): Query<UpdateParams>,
     Body(spec): Body<NodeSpec>,
 ) -> Result<()> {
-    let version = asked.version.parse_object_version("node")?;
+    let version = params.version.parse_object_version("node")?;
     node.engine.swarm().await?.update_node(&id, version, &spec).await.map_err(conflict_as_bad_request)
 }
 
@@ -52,7 +52,7 @@ struct RemoveParams {
 async fn remove_node(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<RemoveParams>,
+    Query(params): Query<RemoveParams>,
 ) -> Result<()> {
-    node.engine.swarm().await?.remove_node(&id, asked.force.0).await.map_err(conflict_as_bad_request)
+    node.engine.swarm().await?.remove_node(&id, params.force.0).await.map_err(conflict_as_bad_request)
 }

@@ -43,8 +43,8 @@ async fn create_secret_or_config(
     Body(spec): Body<BlobSpec>,
 ) -> Result<(StatusCode, Json<Value>)> {
     if version < Version(37) && spec.templating.is_some() {
-        let words = format!("{kind} templating is not supported on the specified API version: {version}");
-        return Err(Failure::bad_request(words));
+        let message = format!("{kind} templating is not supported on the specified API version: {version}");
+        return Err(Failure::bad_request(message));
     }
     let id = node.engine.swarm().await?.create_blob(kind, &spec).await?;
     Ok((StatusCode::CREATED, Json(json!({ "ID": id }))))
@@ -69,10 +69,10 @@ async fn update_blob(
     State(node): State<Node>,
     Extension(kind): Extension<BlobKind>,
     Path(id): Path<String>,
-    Query(asked): Query<UpdateParams>,
+    Query(params): Query<UpdateParams>,
     Body(spec): Body<BlobSpec>,
 ) -> Result<()> {
-    let version = asked.version.parse_object_version(&kind.to_string())?;
+    let version = params.version.parse_object_version(&kind.to_string())?;
     node.engine
         .swarm()
         .await?

@@ -41,10 +41,10 @@ async fn list_services(
     State(node): State<Node>,
     version: Version,
     FiltersParam(filters): FiltersParam,
-    Query(asked): Query<ListParams>,
+    Query(params): Query<ListParams>,
 ) -> Result<Json<Vec<Service>>> {
     let mut services = node.engine.swarm().await?.list_services(&ListServices { filters }).await?;
-    if !asked.status.0 || version < Version(41) {
+    if !params.status.0 || version < Version(41) {
         services.iter_mut().for_each(|service| service.service_status = None);
     }
     services.iter_mut().for_each(omit_first_content_version);
@@ -70,14 +70,14 @@ struct InspectParams {
 async fn inspect_service(
     State(node): State<Node>,
     Path(id): Path<String>,
-    Query(asked): Query<InspectParams>,
+    Query(params): Query<InspectParams>,
 ) -> Result<Json<Service>> {
     let mut service = node.engine.swarm().await?.service(&id).await?;
     // In Docker, even a no-op update sets `PreviousSpec`; shepherd exits if it is missing.
     if service.previous_spec.is_none() && service.update_status.is_none() && service.updated_at != service.created_at {
         service.previous_spec = Some(service.spec.clone());
     }
-    if asked.insert_defaults.0 {
+    if params.insert_defaults.0 {
         insert_defaults(&mut service.spec);
     } else if let Some(resources) = &mut service.spec.task_template.resources
         && resources.limits.as_ref().zip(resources.reservations.as_ref()).is_some_and(|(one, other)| one != other)
@@ -144,7 +144,7 @@ impl UpdateParams {
         }
     }
 
-    /// Whether the last change is to be undone, whatever the specification says.
+    /// Whether to roll back the last update, ignoring the spec in the request.
     fn is_rollback(&self) -> Result<bool> {
         match self.rollback.as_str() {
             "" | "none" => Ok(false),
@@ -158,13 +158,13 @@ async fn update_service(
     State(node): State<Node>,
     api: Version,
     Path(id): Path<String>,
-    Query(asked): Query<UpdateParams>,
+    Query(params): Query<UpdateParams>,
     headers: HeaderMap,
     OptionalBody(mut spec): OptionalBody<ServiceSpec>,
 ) -> Result<Json<Value>> {
     let (version, with_previous_auth) =
-        (asked.version.parse_object_version("service")?, asked.uses_previous_registry_auth()?);
-    let is_rollback = asked.is_rollback()?;
+        (params.version.parse_object_version("service")?, params.uses_previous_registry_auth()?);
+    let is_rollback = params.is_rollback()?;
     let swarm = node.engine.swarm().await?;
     let changed = if is_rollback {
         swarm.roll_back_service_with_warnings(&id, version).await?
@@ -175,8 +175,8 @@ async fn update_service(
         if api < compat::ALL_FIELDS_SINCE
             && let Some(container) = &mut spec.task_template.container_spec
         {
-            let told = swarm.service(&id).await?.spec.task_template.container_spec;
-            compat::preserve_newer_fields(api, container, told.unwrap_or_default());
+            let current = swarm.service(&id).await?.spec.task_template.container_spec;
+            compat::preserve_newer_fields(api, container, current.unwrap_or_default());
         }
         swarm.update_service(&id, version, &spec, &registries, pinning).await?
     };
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_update_says_in_words_what_it_takes_from_before() {
+    fn service_update_parses_registry_auth_from_and_rollback_params() {
         let change = |registry_auth_from: &str, rollback: &str| UpdateParams {
             registry_auth_from: registry_auth_from.to_owned(),
             rollback: rollback.to_owned(),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_looked_up_for_old_clients_only() {
+    fn server_pins_service_image_digest_only_before_api_1_30() {
         assert!(!digest_pinning_options(Version(29), &PullOptions::default()).as_named);
         assert!(digest_pinning_options(Version(30), &PullOptions::default()).as_named);
     }

@@ -43,33 +43,33 @@ const LINE_BYTES_MAX: u64 = 16 << 10;
 
 pub(super) async fn handle_build_request(
     State(node): State<Node>,
-    asked: QueryPairs,
+    params: QueryPairs,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    let mut request = parse_build_request(&asked)?;
+    let mut request = parse_build_request(&params)?;
     let header = headers.get("x-registry-config").map(HeaderValue::as_bytes).unwrap_or_default();
     request.logins = Some(registry_config_to_auth_file(header));
     request.runtime = Some(node.program.path.clone());
     let (output, input) = io::pipe().map_err(Error::Pipe)?;
-    let (client, here) = io::pipe().map_err(Error::Pipe)?;
-    let (teller, lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
-    let (last, wanted) = (teller.clone(), request.clone());
+    let (client, client_guard) = io::pipe().map_err(Error::Pipe)?;
+    let (sender, lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
+    let (last, build_request) = (sender.clone(), request.clone());
     let work = async move {
         // Closed when this future is dropped, that is, when the client disconnects.
-        let _here = here;
+        let _client_guard = client_guard;
         let built = transfer::read_body_blocking(body, move |archive| {
             // Spawn only now, so that a request waiting for a permit holds no thread.
-            let telling = spawn_blocking(move || forward_build_output(output, &teller));
+            let forwarder = spawn_blocking(move || forward_build_output(output, &sender));
             let built = run_buildah_build(&node.engine, &request, archive, (input, client));
             // All build output is sent before the result.
-            match (built, Handle::current().block_on(telling)) {
+            match (built, Handle::current().block_on(forwarder)) {
                 (Err(error), Ok(Some(step))) => Err(Error::new(error.kind(), step)),
                 (built, _) => built,
             }
         });
         let end: Vec<Result<Line>> = match built.await {
-            Ok(id) => format_build_success_lines(&wanted, &id).into_iter().map(Ok).collect(),
+            Ok(id) => format_build_success_lines(&build_request, &id).into_iter().map(Ok).collect(),
             Err(failure) => vec![Err(failure)],
         };
         for line in end {
@@ -86,10 +86,10 @@ fn run_buildah_build(
     engine: &Engine,
     request: &BuildImage,
     archive: &mut dyn Read,
-    (said, client): (PipeWriter, PipeReader),
+    (output_pipe, client): (PipeWriter, PipeReader),
 ) -> Result<ImageId, Error> {
-    let errors = Stdio::from(said.try_clone().map_err(Error::Pipe)?);
-    let output = if request.quiet { Stdio::null() } else { Stdio::from(said) };
+    let errors = Stdio::from(output_pipe.try_clone().map_err(Error::Pipe)?);
+    let output = if request.quiet { Stdio::null() } else { Stdio::from(output_pipe) };
     let streams = BuildStreams { input: Stdio::null(), output, errors, wanted: Some(client.into()) };
     match request.context.is_empty() {
         true => engine.build_archive(request, archive, streams),
@@ -98,13 +98,13 @@ fn run_buildah_build(
 }
 
 /// Streams buildah's output until it ends or the client disconnects. Returns the error of a `RUN` step that failed.
-fn forward_build_output(output: impl Read, teller: &mpsc::Sender<Result<Line>>) -> Option<String> {
+fn forward_build_output(output: impl Read, sender: &mpsc::Sender<Result<Line>>) -> Option<String> {
     let mut output = BufReader::new(output);
     let (mut line, mut failure) = (Vec::new(), None);
     while output.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
         let text = String::from_utf8_lossy(&line);
         failure = parse_failed_step_error(&text).or(failure);
-        if transfer::send_blocking(&Handle::current(), teller, Ok(Line::stream(text)), STALL_TIMEOUT).is_err() {
+        if transfer::send_blocking(&Handle::current(), sender, Ok(Line::stream(text)), STALL_TIMEOUT).is_err() {
             break;
         }
         line.clear();
@@ -141,8 +141,8 @@ struct Ulimit {
 }
 
 /// Parses the query parameters into a build request.
-fn parse_build_request(asked: &QueryPairs) -> Result<BuildImage> {
-    let one = |name: &str| asked.of(name).into_iter().next().unwrap_or_default();
+fn parse_build_request(params: &QueryPairs) -> Result<BuildImage> {
+    let one = |name: &str| params.of(name).into_iter().next().unwrap_or_default();
     let is_set = |name: &str| Flag::of(&one(name)).0;
     if one("version") == "2" {
         return Err(Error::new(ErrorKind::NotSupported, NO_BUILDKIT).into());
@@ -151,21 +151,21 @@ fn parse_build_request(asked: &QueryPairs) -> Result<BuildImage> {
         [("outputs", "save the image afterwards"), ("cgroupparent", "limit the build by its other parameters")]
     {
         if !matches!(one(name).as_str(), "" | "null" | "[]") {
-            let words = format!("{name} is not supported by builds with buildah: {instead}");
-            return Err(Error::new(ErrorKind::NotSupported, words).into());
+            let message = format!("{name} is not supported by builds with buildah: {instead}");
+            return Err(Error::new(ErrorKind::NotSupported, message).into());
         }
     }
     let context = one("remote");
-    if !context.is_empty() && !REMOTE_CONTEXT_PREFIXES.iter().any(|beginning| context.starts_with(beginning)) {
+    if !context.is_empty() && !REMOTE_CONTEXT_PREFIXES.iter().any(|prefix| context.starts_with(prefix)) {
         return Err(Failure::bad_request(format!(
             "remote={context} is not a URL; upload a local context as a tar archive"
         )));
     }
-    let tags = asked.of("t").into_iter().filter(|tag| !tag.is_empty());
+    let tags = params.of("t").into_iter().filter(|tag| !tag.is_empty());
     let tags = tags.map(|tag| tag.parse::<Reference>().map_err(|error| Failure::bad_request(chain_of(&error))));
     Ok(BuildImage {
         context,
-        options: to_build_flags(asked)?,
+        options: to_build_flags(params)?,
         tags: tags.collect::<Result<_>>()?,
         pull: is_set("pull"),
         no_cache: is_set("nocache"),
@@ -177,18 +177,18 @@ fn parse_build_request(asked: &QueryPairs) -> Result<BuildImage> {
 }
 
 /// Converts Docker's query parameters to command-line build flags.
-fn to_build_flags(asked: &QueryPairs) -> Result<Vec<(String, String)>> {
+fn to_build_flags(params: &QueryPairs) -> Result<Vec<(String, String)>> {
     let mut options: Vec<(&str, String)> = Vec::new();
     for (name, option) in [("extrahosts", "add-host"), ("securityopt", "security-opt")] {
-        options.extend(asked.of(name).into_iter().map(|value| (option, value)));
+        options.extend(params.of(name).into_iter().map(|value| (option, value)));
     }
-    // An argument without a value is one that the client's environment does not have.
-    let arguments: BTreeMap<String, Option<String>> = parse_json_param(asked, "buildargs")?;
-    let given = arguments.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
-    options.extend(given.map(|argument| ("build-arg", argument)));
-    let labels: BTreeMap<String, String> = parse_json_param(asked, "labels")?;
+    // A build argument has no value if it is unset in the client's environment.
+    let arguments: BTreeMap<String, Option<String>> = parse_json_param(params, "buildargs")?;
+    let assignments = arguments.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    options.extend(assignments.map(|argument| ("build-arg", argument)));
+    let labels: BTreeMap<String, String> = parse_json_param(params, "labels")?;
     options.extend(labels.into_iter().map(|(name, value)| ("label", format!("{name}={value}"))));
-    let limits: Vec<Ulimit> = parse_json_param(asked, "ulimits")?;
+    let limits: Vec<Ulimit> = parse_json_param(params, "ulimits")?;
     options.extend(limits.into_iter().map(|Ulimit { name, soft, hard }| ("ulimit", format!("{name}={soft}:{hard}"))));
     for (name, option) in [
         ("dockerfile", "file"),
@@ -205,21 +205,21 @@ fn to_build_flags(asked: &QueryPairs) -> Result<Vec<(String, String)>> {
         ("platform", "platform"),
         ("target", "target"),
     ] {
-        let value = asked.of(name).into_iter().next();
+        let value = params.of(name).into_iter().next();
         // For a cpuset, `0` is a real value: the first CPU.
-        let is_given = |value: &String| match value.as_str() {
+        let is_set = |value: &String| match value.as_str() {
             "" | "default" => false,
             "0" => name.starts_with("cpuset"),
             _ => true,
         };
-        options.extend(value.filter(is_given).map(|value| (option, value)));
+        options.extend(value.filter(is_set).map(|value| (option, value)));
     }
     Ok(options.into_iter().map(|(option, value)| (option.to_owned(), value)).collect())
 }
 
 /// Parses a JSON query parameter. Missing or empty yields the default.
-fn parse_json_param<T: DeserializeOwned + Default>(asked: &QueryPairs, name: &str) -> Result<T> {
-    let text = asked.of(name).into_iter().next().filter(|text| !text.is_empty());
+fn parse_json_param<T: DeserializeOwned + Default>(params: &QueryPairs, name: &str) -> Result<T> {
+    let text = params.of(name).into_iter().next().filter(|text| !text.is_empty());
     let read =
         text.map(|text| serde_json::from_str(&text).and_then(|value| T::deserialize(Lenient(value)))).transpose();
     let read = read.map_err(|error| Failure::bad_request(format!("error reading {name}: {error}")))?;
@@ -264,14 +264,14 @@ mod tests {
     use super::*;
 
     async fn read(query: &str) -> Result<BuildImage> {
-        let asked = Request::builder().uri(format!("/build?{query}")).body(Body::empty()).unwrap();
-        let (mut parts, _) = asked.into_parts();
+        let request = Request::builder().uri(format!("/build?{query}")).body(Body::empty()).unwrap();
+        let (mut parts, _) = request.into_parts();
         parse_build_request(&QueryPairs::from_request_parts(&mut parts, &()).await?)
     }
 
     #[tokio::test]
-    async fn parameters_are_flags_of_the_command_line() {
-        // As docker's client sends it. Where to find steps of earlier builds changes nothing about the image.
+    async fn build_query_parameters_convert_to_cli_flags() {
+        // The query that Docker's client sends. `cachefrom` is ignored: it does not affect the image.
         let query = "buildargs=%7B%22A%22%3A%221%22%2C%22B%22%3Anull%7D&cachefrom=%5B%22app%22%5D&cgroupparent=&cpuperiod=0&\
                      cpusetcpus=0&dockerfile=a%2FDockerfile&labels=%7B%22x%22%3A%22y%22%7D&memory=0&networkmode=default&\
                      rm=1&shmsize=0&t=team%2Fapp%3A1&t=app&target=&version=1&\
@@ -286,8 +286,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_build_must_not_have_is_refused() {
-        for (query, words) in [
+    async fn unsupported_or_invalid_build_parameters_are_rejected() {
+        for (query, expected) in [
             ("version=2", "skep has no BuildKit"),
             ("remote=%2Fetc", "remote=/etc is not a URL"),
             ("outputs=%5B%7B%7D%5D", "outputs is not supported"),
@@ -295,12 +295,12 @@ mod tests {
             ("t=A%20b", "invalid reference"),
         ] {
             let refused = read(query).await.unwrap_err();
-            assert!(refused.message().contains(words), "{query}: {}", refused.message());
+            assert!(refused.message().contains(expected), "{query}: {}", refused.message());
         }
     }
 
     #[test]
-    fn logins_come_with_the_request() {
+    fn build_registry_config_header_converts_to_auth_file() {
         let header = GeneralPurpose::new(&URL_SAFE, GeneralPurposeConfig::new())
             .encode(r#"{"r.example":{"username":"a","password":"b","serveraddress":"r.example"}}"#);
         assert_eq!(registry_config_to_auth_file(header.as_bytes()), r#"{"auths":{"r.example":{"auth":"YTpi"}}}"#);
@@ -308,16 +308,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn output_is_told_line_by_line() {
-        let (teller, mut lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
-        spawn_blocking(move || forward_build_output(&b"STEP 1\nSTEP"[..], &teller)).await.unwrap();
+    async fn build_output_is_streamed_line_by_line() {
+        let (sender, mut lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
+        spawn_blocking(move || forward_build_output(&b"STEP 1\nSTEP"[..], &sender)).await.unwrap();
         assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP 1\n"));
         assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP"));
         assert!(lines.recv().await.is_none());
     }
 
     #[test]
-    fn a_failed_step_is_reported_in_dockers_words() {
+    fn failed_run_step_is_reported_with_docker_error_message() {
         let failed =
             parse_failed_step_error("Error: building at STEP \"RUN exit 3\": while running runtime: exit status 3\n");
         assert_eq!(failed.as_deref(), Some("The command '/bin/sh -c exit 3' returned a non-zero code: 3"));

@@ -16,8 +16,8 @@ const PROTOCOL: &str = "h2c";
 
 /// The `Builder-Version` ping header: `2` is BuildKit. Clients before Docker 23 get `1`, since they would reach
 /// BuildKit through `/build`, which only runs classic builds.
-pub(super) fn builder_version(builds: &BuildRelay, asked: &HeaderMap) -> &'static str {
-    let agent = asked.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+pub(super) fn builder_version(builds: &BuildRelay, headers: &HeaderMap) -> &'static str {
+    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let release = agent.strip_prefix("Docker-Client/").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
     match builds.server().is_ok() && release.is_none_or(|release| release >= 23) {
         true => "2",
@@ -37,11 +37,11 @@ pub(super) async fn relay_session(State(node): State<Node>, request: Request) ->
     upgrade_to_h2c(request, |client| node.builds.proxy_session(headers, client))
 }
 
-/// Responds to the upgrade request and passes the connection to `talk`.
+/// Responds to the upgrade request and passes the connection to `serve`.
 #[allow(clippy::disallowed_methods, reason = "it ends with its connection, for which the server waits")]
 fn upgrade_to_h2c<T>(
     mut request: Request,
-    talk: impl FnOnce(TokioIo<Upgraded>) -> T + Send + 'static,
+    serve: impl FnOnce(TokioIo<Upgraded>) -> T + Send + 'static,
 ) -> Result<Response>
 where
     T: Future<Output = ()> + Send + 'static,
@@ -54,7 +54,7 @@ where
     let switched = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         match switched.await {
-            Ok(connection) => talk(TokioIo::new(connection)).await,
+            Ok(connection) => serve(TokioIo::new(connection)).await,
             Err(error) => tracing::debug!(%error, "client disconnected before the connection was upgraded"),
         }
     });
@@ -74,23 +74,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_told_of_a_buildkit_that_they_can_speak_to() {
+    fn buildkit_is_advertised_only_to_compatible_clients() {
         let roots = Roots { root: "/nowhere".into(), run_root: "/nowhere".into(), cgroup_parent: "/skep".to_owned() };
         let builds = |server| BuildRelay::new(Engine::new(roots.clone()), server);
-        let told = |builds: &BuildRelay, agent| {
+        let advertised = |builds: &BuildRelay, agent| {
             builder_version(builds, &HeaderMap::from_iter([(header::USER_AGENT, HeaderValue::from_static(agent))]))
         };
-        let there = builds(Some(BuildKit::default()));
+        let with_buildkit = builds(Some(BuildKit::default()));
         for (agent, version) in
             [("Docker-Client/29.5.2 (linux)", "2"), ("Docker-Client/20.10.24+dfsg1 (linux)", "1"), ("moby-client", "2")]
         {
-            assert_eq!(told(&there, agent), version, "{agent}");
+            assert_eq!(advertised(&with_buildkit, agent), version, "{agent}");
         }
-        assert_eq!(told(&builds(None), "Docker-Client/29.5.2 (linux)"), "1");
+        assert_eq!(advertised(&builds(None), "Docker-Client/29.5.2 (linux)"), "1");
     }
 
     #[test]
-    fn clients_have_to_ask_for_the_protocol() {
+    fn buildkit_upgrade_rejects_missing_or_unsupported_protocol() {
         let refusal = |protocol: Option<&'static str>| {
             let mut request = Request::new(Body::empty());
             request.headers_mut().extend(protocol.map(|name| (header::UPGRADE, HeaderValue::from_static(name))));

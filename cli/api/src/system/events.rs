@@ -28,27 +28,27 @@ pub(super) struct EventsParams {
 pub(super) async fn stream_events(
     State(node): State<Node>,
     version: Version,
-    Query(asked): Query<EventsParams>,
+    Query(params): Query<EventsParams>,
     headers: HeaderMap,
 ) -> Result<Response> {
     let now = Timestamp::now();
     let at = |text: &str| (!text.is_empty()).then(|| parse_time_arg(text, now)).transpose();
-    let (since, until) = (at(&asked.since)?, at(&asked.until)?);
-    let request = ReadEvents { since, until, filters: parse_filters(asked.filters.as_deref())? };
-    let news = node.engine.events(request).await?;
-    let usual = if version < Version(52) { JsonStreamFormat::JSON } else { JsonStreamFormat::LINES };
-    let records = JsonStreamFormat::from_accept_header(&headers).unwrap_or(usual);
-    let told = news.try_filter_map(|news| future::ready(Ok(to_event_message(news))));
-    let told = told.map_ok(move |event| records.encode_record(&event)).inspect_err(|error| {
+    let (since, until) = (at(&params.since)?, at(&params.until)?);
+    let request = ReadEvents { since, until, filters: parse_filters(params.filters.as_deref())? };
+    let source = node.engine.events(request).await?;
+    let default_format = if version < Version(52) { JsonStreamFormat::JSON } else { JsonStreamFormat::LINES };
+    let records = JsonStreamFormat::from_accept_header(&headers).unwrap_or(default_format);
+    let messages = source.try_filter_map(|source| future::ready(Ok(to_event_message(source))));
+    let messages = messages.map_ok(move |event| records.encode_record(&event)).inspect_err(|error| {
         tracing::warn!(%error, "a client's events end");
     });
-    Ok(([(header::CONTENT_TYPE, records.content_type())], Body::from_stream(told)).into_response())
+    Ok(([(header::CONTENT_TYPE, records.content_type())], Body::from_stream(messages)).into_response())
 }
 
 /// Notices are only logged: the protocol cannot carry them. Events keep the legacy action and ID fields in every
 /// version, although Docker drops them from 1.52: Python clients use the newest version and still read those fields.
-fn to_event_message(news: EventItem) -> Option<Message> {
-    match news {
+fn to_event_message(item: EventItem) -> Option<Message> {
+    match item {
         EventItem::Event(event) => Some(event),
         EventItem::Notice(notice) => {
             tracing::warn!(notice, "incomplete events");
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_told_as_clients_of_old_read_it_and_a_notice_is_not() {
+    fn event_stream_keeps_legacy_fields_and_drops_notices() {
         let pull = Message { status: "pull".to_owned(), id: "app".to_owned(), ..Message::default() };
         assert_eq!(to_event_message(EventItem::Event(pull.clone())), Some(pull));
         assert_eq!(to_event_message(EventItem::Notice("why".to_owned())), None);

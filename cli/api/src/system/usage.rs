@@ -18,41 +18,41 @@ use crate::version::Version;
 pub(super) async fn get_disk_usage(
     State(node): State<Node>,
     version: Version,
-    asked: QueryPairs,
+    params: QueryPairs,
 ) -> Result<Json<Value>> {
-    let words = asked.of("type");
-    let kinds = match words.is_empty() || version < Version(42) {
+    let type_names = params.of("type");
+    let kinds = match type_names.is_empty() || version < Version(42) {
         true => Kind::ALL.to_vec(),
-        false => words.iter().map(|word| Kind::of_word(word)).collect::<Result<_, Error>>()?,
+        false => type_names.iter().map(|name| Kind::of_word(name)).collect::<Result<_, Error>>()?,
     };
     let measured = kinds.clone();
     let mut usage = run_for_request(move || node.engine.disk_usage(&measured)).await?;
     usage.images.iter_mut().for_each(|image| adapt_summary_to_version(image, version));
-    let is_verbose = asked.of("verbose").first().is_some_and(|text| Flag::of(text).0);
+    let is_verbose = params.of("verbose").first().is_some_and(|text| Flag::of(text).0);
     Ok(Json(usage_json_for_api_version(&usage, &kinds, version, is_verbose)))
 }
 
 /// Since API 1.52 the response has totals, which include the items if `verbose` is set. Otherwise the items stay in
 /// their legacy fields.
 fn usage_json_for_api_version(usage: &DiskUsage, kinds: &[Kind], version: Version, is_verbose: bool) -> Value {
-    let mut things = legacy_usage_fields(usage, kinds);
+    let mut legacy = legacy_usage_fields(usage, kinds);
     if version < Version(52) {
-        return things;
+        return legacy;
     }
-    let mut told = Map::new();
+    let mut response = Map::new();
     for kind in Kind::ALL.into_iter().filter(|kind| kinds.contains(kind)) {
         let mut sums = to_json_value(&kind.totals(usage));
-        if is_verbose && things[kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
-            sums["Items"] = things[kind.field()].take();
+        if is_verbose && legacy[kind.field()].as_array().is_some_and(|items| !items.is_empty()) {
+            sums["Items"] = legacy[kind.field()].take();
         }
-        told.insert(totals_field_name(kind).to_owned(), sums);
+        response.insert(totals_field_name(kind).to_owned(), sums);
     }
-    if let Value::Object(things) = things
+    if let Value::Object(legacy) = legacy
         && !is_verbose
     {
-        told.extend(things);
+        response.extend(legacy);
     }
-    Value::Object(told)
+    Value::Object(response)
 }
 
 fn totals_field_name(kind: Kind) -> &'static str {
@@ -66,11 +66,11 @@ fn totals_field_name(kind: Kind) -> &'static str {
 
 /// Kinds that were not requested are `null`, as opposed to empty.
 fn legacy_usage_fields(usage: &DiskUsage, kinds: &[Kind]) -> Value {
-    let mut things = to_json_value(usage);
+    let mut fields = to_json_value(usage);
     for kind in Kind::ALL.into_iter().filter(|kind| !kinds.contains(kind)) {
-        things[kind.field()] = Value::Null;
+        fields[kind.field()] = Value::Null;
     }
-    things
+    fields
 }
 
 #[cfg(test)]
@@ -81,10 +81,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_asked_for_is_null() {
-        let told = usage_json_for_api_version(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
-        assert_eq!((&told["Volumes"], &told["Images"], &told["BuildCache"]), (&json!([]), &Value::Null, &Value::Null));
-        assert_eq!(told.get("VolumeUsage"), None);
+    fn disk_usage_json_has_null_for_unrequested_types() {
+        let response = usage_json_for_api_version(&DiskUsage::default(), &[Kind::Volume], Version(51), false);
+        assert_eq!(
+            (&response["Volumes"], &response["Images"], &response["BuildCache"]),
+            (&json!([]), &Value::Null, &Value::Null)
+        );
+        assert_eq!(response.get("VolumeUsage"), None);
     }
 
     #[test]
@@ -94,13 +97,16 @@ mod tests {
     }
 
     #[test]
-    fn things_are_for_who_wants_more_than_sums() {
+    fn disk_usage_totals_include_items_only_when_verbose() {
         let build_cache = vec![BuildCache { id: "all".to_owned(), size: 7, ..BuildCache::default() }];
         let usage = DiskUsage { build_cache, ..DiskUsage::default() };
-        let told = |is_verbose| usage_json_for_api_version(&usage, &[Kind::BuildCache], Version(52), is_verbose);
+        let response = |is_verbose| usage_json_for_api_version(&usage, &[Kind::BuildCache], Version(52), is_verbose);
         let sums = json!({"ActiveCount": 0, "TotalCount": 1, "Reclaimable": 7, "TotalSize": 7});
-        assert_eq!((&told(false)["BuildCacheUsage"], &told(false)["BuildCache"][0]["ID"]), (&sums, &json!("all")));
-        let verbose = told(true);
+        assert_eq!(
+            (&response(false)["BuildCacheUsage"], &response(false)["BuildCache"][0]["ID"]),
+            (&sums, &json!("all"))
+        );
+        let verbose = response(true);
         assert_eq!((&verbose["BuildCacheUsage"]["Items"][0]["ID"], verbose.get("BuildCache")), (&json!("all"), None));
         assert_eq!(verbose.get("ImageUsage"), None);
     }
