@@ -24,7 +24,7 @@ impl Invocation {
     /// Reads the arguments after the program's name, and the value of [`HOST_VARIABLE`]. `None` if neither names a host.
     #[must_use]
     pub fn detect(arguments: &[OsString], variable: Option<OsString>) -> Option<Self> {
-        let (mut flags, mut kept) = (Vec::new(), Vec::new());
+        let (mut flags, mut forwarded) = (Vec::new(), Vec::new());
         let mut rest = arguments.iter().peekable();
         while let Some(argument) = rest.next_if(|argument| argument.as_encoded_bytes().starts_with(b"-")) {
             let text = argument.to_string_lossy();
@@ -33,15 +33,15 @@ impl Invocation {
             } else if let Some(value) = ["--host=", "-H=", "-H"].iter().find_map(|flag| text.strip_prefix(flag)) {
                 flags.push(value.into());
             } else {
-                kept.push(argument.clone());
-                kept.extend(rest.next_if(|_| FLAGS_WITH_VALUE.contains(&&*text)).cloned());
+                forwarded.push(argument.clone());
+                forwarded.extend(rest.next_if(|_| FLAGS_WITH_VALUE.contains(&&*text)).cloned());
             }
         }
-        let (has_host_flag, command_index) = (!flags.is_empty(), kept.len());
+        let (has_host_flag, command_index) = (!flags.is_empty(), forwarded.len());
         let hosts =
             if has_host_flag { flags.join(",".as_ref()) } else { variable.filter(|hosts| !hosts.is_empty())? };
-        kept.extend(rest.cloned());
-        Some(Self { hosts, arguments: kept, command_index, has_host_flag })
+        forwarded.extend(rest.cloned());
+        Some(Self { hosts, arguments: forwarded, command_index, has_host_flag })
     }
 
     /// Whether the hosts come from `--host`, and not from the variable.

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manager_gets_only_what_the_command_line_names() {
+    fn remote_client_permits_only_manager_requests_named_on_command_line() {
         let read = || Request::ReadFile { path: "f".into(), limit: 1 };
         let listen = |address: &str| Request::Listen(address.parse().unwrap());
         let files = || StackFiles { files: vec!["a".into(), "b".into()], env_files: vec![], profiles: vec![] };

@@ -90,7 +90,7 @@ impl Session {
         thread::spawn(move || drop(sender.send(work())));
     }
 
-    /// The last host is not probed: the command itself says best what is wrong there.
+    /// The last host is not probed: running the command there gives a more precise error.
     fn log_in(&self, to: &Destination, index: usize, probes: bool) -> Result<Login> {
         let (mut ssh, greet) = Ssh::start(to)?;
         let connect = move || greet()?.map(|connection| Link::accept(connection, probes)).transpose();

@@ -89,7 +89,7 @@ pub fn build_flags(
     );
     push("secret", secrets);
     push("ulimit", build.ulimits.iter().map(|(name, at)| format!("{name}={}:{}", at.soft, at.hard)).collect());
-    push("isolation", build.isolation.iter().filter(|way| *way != "default").cloned().collect());
+    push("isolation", build.isolation.iter().filter(|isolation| *isolation != "default").cloned().collect());
     push("no-cache", is(build.no_cache));
     push("pull", is(build.pull));
     if let Some(file) = &build.dockerfile {
