@@ -60,7 +60,7 @@ impl Bundle {
             (key.clone(), ResolvedService { environment: service.environment.clone(), labels: service.labels.clone() })
         });
         let pack_warning =
-            |it: &Warning| (it.place.as_ref().map(|place| file_names.position(place)), it.message.clone());
+            |it: &Warning| (it.place.as_ref().map(|location| file_names.position(location)), it.message.clone());
         Ok(Self {
             name: project.name.clone(),
             usual_name: project.usual_name.clone(),
@@ -152,11 +152,11 @@ pub(crate) fn check_bind_sources(Loaded { project, warnings }: &mut Loaded) -> R
                 "{path}: the relative source of this bind mount is {text} on this machine, which is not copied to the nodes: \
                  write an absolute path that exists on the nodes, or use a config or a named volume"
             );
-            return Err(Error::at(&source.place, message));
+            return Err(Error::at(&source.position, message));
         }
         if local.iter().any(|directory| Path::new(text).starts_with(directory)) {
             let message = format!("{path}: {text} is not copied from this machine, so it must exist on the nodes");
-            warnings.push(Warning { place: Some(source.place.clone()), message });
+            warnings.push(Warning { place: Some(source.position.clone()), message });
         }
     }
     Ok(())
@@ -196,12 +196,12 @@ enum PackedNode {
 struct FileNames(Vec<Arc<str>>);
 
 impl FileNames {
-    fn position(&mut self, place: &Place) -> Position {
-        let index = self.0.iter().rposition(|file| *file == place.file).unwrap_or_else(|| {
-            self.0.push(Arc::clone(&place.file));
+    fn position(&mut self, location: &Place) -> Position {
+        let index = self.0.iter().rposition(|file| *file == location.file).unwrap_or_else(|| {
+            self.0.push(Arc::clone(&location.file));
             self.0.len() - 1
         });
-        (index, place.line)
+        (index, location.line)
     }
 
     fn place(&self, (index, line): Position) -> Result<Place> {
@@ -209,13 +209,13 @@ impl FileNames {
     }
 
     fn pack(&mut self, node: &Node) -> PackedNode {
-        let position = self.position(&node.place);
+        let position = self.position(&node.position);
         match &node.value {
             Value::Null => PackedNode::Null(position),
             Value::Text(text) => PackedNode::Text(position, text.clone()),
             Value::List(items) => PackedNode::List(position, items.iter().map(|item| self.pack(item)).collect()),
             Value::Map(map) => {
-                let pack = |entry: &Entry| (self.position(&entry.place), entry.key.clone(), self.pack(&entry.value));
+                let pack = |entry: &Entry| (self.position(&entry.position), entry.key.clone(), self.pack(&entry.value));
                 PackedNode::Map(position, map.0.iter().map(pack).collect())
             }
         }
@@ -230,7 +230,7 @@ impl FileNames {
             }
             PackedNode::Map(position, entries) => {
                 let unpack = |(at, key, value)| {
-                    Ok(Entry { key, place: self.place(at)?, value: self.unpack(value)?, mapping_id: 0 })
+                    Ok(Entry { key, position: self.place(at)?, value: self.unpack(value)?, mapping_id: 0 })
                 };
                 (position, Value::Map(Map(entries.into_iter().map(unpack).collect::<Result<_>>()?)))
             }

@@ -101,7 +101,7 @@ fn normalize_values(mut node: Node, change: Normalizer) -> Result<Node> {
             let mut size = TreeSize::default();
             for entry in &mut map.0 {
                 entry.value.transform_keeping_merge_mark(change).map_err(|error| error.prepend_path_key(&entry.key))?;
-                size.add_within_limits(entry.value.tree_size(), &entry.place)?;
+                size.add_within_limits(entry.value.tree_size(), &entry.position)?;
             }
         }
         _ => return Err(node.type_error("a mapping")),
@@ -111,9 +111,11 @@ fn normalize_values(mut node: Node, change: Normalizer) -> Result<Node> {
 
 fn normalize_items(node: Node, change: impl Fn(Node) -> Result<Node>) -> Result<Node> {
     let node = to_list(node)?;
-    let Node { value: Value::List(items), place, mark, origin } = node else { return Err(node.type_error("a list")) };
+    let Node { value: Value::List(items), position, mark, origin } = node else {
+        return Err(node.type_error("a list"));
+    };
     let items = items.into_iter().map(change).collect::<Result<_>>()?;
-    Ok(Node { value: Value::List(items), place, mark, origin })
+    Ok(Node { value: Value::List(items), position, mark, origin })
 }
 
 fn normalize_fields(mut node: Node, changes: &[(&str, Normalizer)]) -> Result<Node> {
@@ -122,10 +124,10 @@ fn normalize_fields(mut node: Node, changes: &[(&str, Normalizer)]) -> Result<No
     };
     for (key, change) in changes {
         if let Some(value) = map.get_mut(key) {
-            let place = value.place.clone();
+            let position = value.position.clone();
             value
                 .transform_keeping_merge_mark(change)
-                .map_err(|error| error.with_default_position(&place).prepend_path_key(key))?;
+                .map_err(|error| error.with_default_position(&position).prepend_path_key(key))?;
         }
     }
     Ok(node)
@@ -151,12 +153,12 @@ fn normalize_route(node: Node) -> Result<Node> {
     }
     let statuses: Normalizer = |node| match node.value {
         Value::Null | Value::List(_) => to_list(node),
-        _ => Ok(Node::new(&node.place.clone(), Value::List(vec![node]))),
+        _ => Ok(Node::new(&node.position.clone(), Value::List(vec![node]))),
     };
     // An empty `allow` would admit every client.
     let allow: Normalizer = |node| match to_list(node)? {
         list if list.as_list().is_some_and(|items| items.iter().all(|item| item.mark == MergeMark::Reset)) => {
-            Err(Error::at(&list.place, "must not be empty"))
+            Err(Error::at(&list.position, "must not be empty"))
         }
         list => Ok(list),
     };
@@ -185,8 +187,8 @@ fn normalize_backup(node: Node) -> Result<Node> {
     // A string is a shell command.
     let hook: Normalizer = |node| match node.as_text() {
         Some(text) => {
-            let words = ["/bin/sh", "-c", text].map(|word| Node::text(&node.place, word));
-            Ok(Node::new(&node.place, Value::List(words.into())))
+            let args = ["/bin/sh", "-c", text].map(|arg| Node::text(&node.position, arg));
+            Ok(Node::new(&node.position, Value::List(args.into())))
         }
         None => Ok(node),
     };
@@ -211,7 +213,7 @@ fn normalize_resource(node: Node) -> Result<Node> {
     if let Some(map) = node.as_map_mut()
         && let Some(external) = map.get("external").filter(|external| external.as_map().is_some()).cloned()
     {
-        map.set("external", Node::text(&external.place, "true"));
+        map.set("external", Node::text(&external.position, "true"));
         if let Some(name) = external.get("name") {
             map.set("name", name.clone());
         }
@@ -221,17 +223,17 @@ fn normalize_resource(node: Node) -> Result<Node> {
 
 /// Wraps a scalar in a one-element list.
 fn to_list(node: Node) -> Result<Node> {
-    let place = node.place.clone();
+    let position = node.position.clone();
     match node.value {
-        Value::Null => Ok(Node::new(&place, Value::List(Vec::new()))),
-        Value::Text(_) => Ok(Node::new(&place, Value::List(vec![node]))),
+        Value::Null => Ok(Node::new(&position, Value::List(Vec::new()))),
+        Value::Text(_) => Ok(Node::new(&position, Value::List(vec![node]))),
         _ => Ok(node),
     }
 }
 
-/// Converts `NAME=VALUE` items to a mapping; `alone` supplies the value for a bare name.
-fn pairs_to_map(node: Node, alone: fn(&Place) -> Node) -> Result<Node> {
-    let place = node.place.clone();
+/// Converts `NAME=VALUE` items to a mapping; `default_value` supplies the value for a bare name.
+fn pairs_to_map(node: Node, default_value: fn(&Place) -> Node) -> Result<Node> {
+    let position = node.position.clone();
     let node = match node.value {
         Value::Text(_) => to_list(node)?,
         _ => node,
@@ -241,39 +243,39 @@ fn pairs_to_map(node: Node, alone: fn(&Place) -> Node) -> Result<Node> {
     for item in items {
         let text = item.as_text().ok_or_else(|| item.type_error("NAME=VALUE"))?;
         match text.split_once('=') {
-            Some((name, value)) => map.set(name, Node::text(&item.place, value)),
-            None => map.set(text, alone(&item.place)),
+            Some((name, value)) => map.set(name, Node::text(&item.position, value)),
+            None => map.set(text, default_value(&item.position)),
         }
     }
-    Ok(Node::new(&place, Value::Map(map)))
+    Ok(Node::new(&position, Value::Map(map)))
 }
 
 fn to_string_map(node: Node) -> Result<Node> {
-    pairs_to_map(node, |place| Node::text(place, ""))
+    pairs_to_map(node, |position| Node::text(position, ""))
 }
 
 /// A bare name has no value; a variable then takes it from the caller's environment.
 fn to_variable_map(node: Node) -> Result<Node> {
-    pairs_to_map(node, |place| Node::new(place, Value::Null))
+    pairs_to_map(node, |position| Node::new(position, Value::Null))
 }
 
 fn normalize_depends_on(node: Node) -> Result<Node> {
-    pairs_to_map(node, |place| Node::string_map(place, [("condition", "service_started"), ("required", "true")]))
+    pairs_to_map(node, |position| Node::string_map(position, [("condition", "service_started"), ("required", "true")]))
 }
 
 fn normalize_command(node: Node) -> Result<Node> {
     let Some(text) = node.as_text() else { return Ok(node) };
-    let words = shell_words::split(text).map_err(|words| Error::at(&node.place, words))?;
-    let words = words.into_iter().map(|word| Node::text(&node.place, word)).collect();
-    Ok(Node::new(&node.place, Value::List(words)))
+    let words = shell_words::split(text).map_err(|words| Error::at(&node.position, words))?;
+    let words = words.into_iter().map(|word| Node::text(&node.position, word)).collect();
+    Ok(Node::new(&node.position, Value::List(words)))
 }
 
 fn normalize_health_check(node: Node) -> Result<Node> {
     // A string is a shell command.
     let test: Normalizer = |node| match node.as_text() {
         Some(text) => {
-            let words = ["CMD-SHELL", text].map(|word| Node::text(&node.place, word));
-            Ok(Node::new(&node.place, Value::List(words.into())))
+            let args = ["CMD-SHELL", text].map(|arg| Node::text(&node.position, arg));
+            Ok(Node::new(&node.position, Value::List(args.into())))
         }
         None => Ok(node),
     };
@@ -282,14 +284,14 @@ fn normalize_health_check(node: Node) -> Result<Node> {
 
 fn normalize_build(node: Node) -> Result<Node> {
     match node.as_text() {
-        Some(context) => Ok(Node::string_map(&node.place, [("context", context)])),
+        Some(context) => Ok(Node::string_map(&node.position, [("context", context)])),
         None => normalize_fields(node, BUILD_NORMALIZERS),
     }
 }
 
 fn normalize_extends(node: Node) -> Result<Node> {
     match node.as_text() {
-        Some(service) => Ok(Node::string_map(&node.place, [("service", service)])),
+        Some(service) => Ok(Node::string_map(&node.position, [("service", service)])),
         None => Ok(node),
     }
 }
@@ -312,67 +314,67 @@ fn normalize_hooks(node: Node) -> Result<Node> {
 
 fn normalize_file_mounts(node: Node) -> Result<Node> {
     normalize_items(node, |mount| match mount.as_text() {
-        Some(source) => Ok(Node::string_map(&mount.place, [("source", source)])),
+        Some(source) => Ok(Node::string_map(&mount.position, [("source", source)])),
         None => Ok(mount),
     })
 }
 
 fn normalize_env_files(node: Node) -> Result<Node> {
     normalize_items(node, |file| match file.as_text() {
-        Some(path) => Ok(Node::string_map(&file.place, [("path", path)])),
+        Some(path) => Ok(Node::string_map(&file.position, [("path", path)])),
         None => Ok(file),
     })
 }
 
 fn normalize_devices(node: Node) -> Result<Node> {
     normalize_items(node, |device| match device.as_text() {
-        Some(text) => Ok(short_syntax::expand_device(&device.place, text)),
+        Some(text) => Ok(short_syntax::expand_device(&device.position, text)),
         None => Ok(device),
     })
 }
 
 fn normalize_volumes(node: Node) -> Result<Node> {
     normalize_items(node, |mount| match mount.as_text() {
-        Some(text) => short_syntax::expand_volume(&mount.place, text),
+        Some(text) => short_syntax::expand_volume(&mount.position, text),
         None => normalize_fields(mount, &[("volume", |volume| normalize_fields(volume, &[("labels", to_string_map)]))]),
     })
 }
 
 fn normalize_ports(node: Node) -> Result<Node> {
-    let place = node.place.clone();
-    let Value::List(items) = to_list(node)?.value else { return Err(Error::at(&place, "must be a list")) };
+    let position = node.position.clone();
+    let Value::List(items) = to_list(node)?.value else { return Err(Error::at(&position, "must be a list")) };
     let mut ports = Vec::new();
     for item in items {
         // Each port becomes six values.
         TreeSize::default()
-            .add_within_limits(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.place)?;
+            .add_within_limits(TreeSize { values: 6 * ports.len(), ..TreeSize::default() }, &item.position)?;
         match item.as_text() {
-            Some(text) => ports.extend(short_syntax::expand_ports(&item.place, text)?),
+            Some(text) => ports.extend(short_syntax::expand_ports(&item.position, text)?),
             None if item.text_at_key("target").contains('-') && !item.text_at_key("target").contains('$') => {
                 ports.extend(short_syntax::expand_port_range(&item)?)
             }
             None => ports.push(item),
         }
     }
-    Ok(Node::new(&place, Value::List(ports)))
+    Ok(Node::new(&position, Value::List(ports)))
 }
 
 /// A single number sets both the soft and the hard limit.
 fn normalize_ulimits(node: Node) -> Result<Node> {
     normalize_values(node, |limit| match limit.as_text() {
-        Some(number) => Ok(Node::string_map(&limit.place, [("soft", number), ("hard", number)])),
+        Some(number) => Ok(Node::string_map(&limit.position, [("soft", number), ("hard", number)])),
         None => Ok(limit),
     })
 }
 
 /// `NAME=ADDRESS` entries; a name may have several addresses.
 fn normalize_extra_hosts(node: Node) -> Result<Node> {
-    let place = node.place.clone();
+    let position = node.position.clone();
     let mut lines = Vec::new();
-    let line = |place: &Place, name: &str, address: &str| {
+    let line = |position: &Place, name: &str, address: &str| {
         // IPv6 addresses may be in brackets.
         let bare = address.strip_prefix('[').and_then(|address| address.strip_suffix(']'));
-        Node::text(place, format!("{name}={}", bare.unwrap_or(address)))
+        Node::text(position, format!("{name}={}", bare.unwrap_or(address)))
     };
     match &node.value {
         Value::Map(map) => {
@@ -380,7 +382,7 @@ fn normalize_extra_hosts(node: Node) -> Result<Node> {
                 let addresses = to_list(entry.value.clone())?;
                 for address in addresses.as_list().unwrap_or_default() {
                     let text = address.as_text().ok_or_else(|| address.type_error("an address"))?;
-                    lines.push(line(&address.place, &entry.key, text));
+                    lines.push(line(&address.position, &entry.key, text));
                 }
             }
         }
@@ -391,20 +393,20 @@ fn normalize_extra_hosts(node: Node) -> Result<Node> {
                 let (name, address) = text
                     .split_once('=')
                     .or_else(|| text.split_once(':'))
-                    .ok_or_else(|| Error::at(&item.place, format!("invalid additional host, missing IP: {text}")))?;
-                lines.push(line(&item.place, name, address));
+                    .ok_or_else(|| Error::at(&item.position, format!("invalid additional host, missing IP: {text}")))?;
+                lines.push(line(&item.position, name, address));
             }
         }
     }
-    Ok(Node::new(&place, Value::List(lines)))
+    Ok(Node::new(&position, Value::List(lines)))
 }
 
 /// `all`, or a list of device requests.
 fn normalize_gpus(node: Node) -> Result<Node> {
     match node.as_text() {
         Some("all") => {
-            let all = Node::string_map(&node.place, [("count", "-1")]);
-            Ok(Node::new(&node.place, Value::List(vec![all])))
+            let all = Node::string_map(&node.position, [("count", "-1")]);
+            Ok(Node::new(&node.position, Value::List(vec![all])))
         }
         Some(_) => Err(node.type_error("`all` or a list")),
         None => normalize_device_requests(node),
@@ -413,7 +415,7 @@ fn normalize_gpus(node: Node) -> Result<Node> {
 
 fn normalize_device_requests(node: Node) -> Result<Node> {
     let count: Normalizer = |count| match count.as_text() {
-        Some("all") => Ok(Node::text(&count.place, "-1")),
+        Some("all") => Ok(Node::text(&count.position, "-1")),
         _ => Ok(count),
     };
     normalize_items(node, |request| normalize_fields(request, &[("count", count), ("options", to_string_map)]))

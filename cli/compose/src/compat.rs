@@ -11,10 +11,10 @@ use crate::{Environment, Error, Project, Result, Source, is_valid_project_name, 
 pub fn complete(
     environment: &mut Environment,
     directory: &Path,
-    named: &[PathBuf],
+    env_files: &[PathBuf],
     read: ReadFileFn<'_>,
 ) -> Result<()> {
-    load_env_files(environment, directory, named, read)
+    load_env_files(environment, directory, env_files, read)
 }
 
 #[doc(hidden)]
@@ -26,8 +26,8 @@ pub fn is_name(name: &str) -> bool {
 impl Project {
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `key_error`")]
-    pub fn refused(&self, path: &[&str], words: impl std::fmt::Display) -> Error {
-        self.key_error(path, words)
+    pub fn refused(&self, path: &[&str], message: impl std::fmt::Display) -> Error {
+        self.key_error(path, message)
     }
 
     #[doc(hidden)]
@@ -50,7 +50,7 @@ impl Project {
 
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `secret_or_config_source`")]
-    pub fn source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
-        self.secret_or_config_source(kind, key, blob)
+    pub fn source(&self, kind: &str, key: &str, resource: &Blob) -> Result<Source> {
+        self.secret_or_config_source(kind, key, resource)
     }
 }

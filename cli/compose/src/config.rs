@@ -32,8 +32,8 @@ impl Config {
     /// As [`load`](crate::load()).
     pub fn for_compose(request: &Request<'_>) -> Result<Self> {
         let (mut config, context) = Self::load(request, request.name.as_deref())?;
-        for place in context.include_dependent_values {
-            config.warnings.push(Warning { place: Some(place), message: LOST_VARIABLE.to_owned() });
+        for position in context.include_dependent_values {
+            config.warnings.push(Warning { place: Some(position), message: LOST_VARIABLE.to_owned() });
         }
         let document = &mut config.document;
         set_name(document, Some(&context.name));
@@ -85,8 +85,8 @@ impl Config {
         } else {
             loaded?
         };
-        if let Some(place) = context.include_dependent_values.first() {
-            return Err(Error::at(place, LOST_VARIABLE));
+        if let Some(position) = context.include_dependent_values.first() {
+            return Err(Error::at(position, LOST_VARIABLE));
         }
         let Self { document, warnings, project } = &mut config;
         if assumes_name {

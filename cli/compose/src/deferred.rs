@@ -23,7 +23,7 @@ pub(crate) fn wrap_short_syntax(node: &mut Node, path: &[&str], base: &PathBase)
     if matches!(path, [key] if key.starts_with("x-")) {
         return;
     }
-    let wrap = |text: &str| Node::string_map(&node.place, [(MARK, text)]).value;
+    let wrap = |text: &str| Node::string_map(&node.position, [(MARK, text)]).value;
     match &mut node.value {
         Value::Map(map) => map
             .0
@@ -70,7 +70,7 @@ pub(crate) fn differing_values(node: &Node, environments: [&Environment; 2]) -> 
         Value::List(items) => items.iter().flat_map(|item| differing_values(item, environments)).collect(),
         Value::Text(text) => {
             let [a, b] = environments.map(|environment| Interpolation::new(environment).interpolate(text));
-            Vec::from_iter((a != b).then(|| node.place.clone()))
+            Vec::from_iter((a != b).then(|| node.position.clone()))
         }
         Value::Null => Vec::new(),
     }
@@ -127,7 +127,7 @@ fn to_json(node: &Node, typed: &Json) -> Result<Json> {
                 Json::String(item) if key.starts_with(MARK) => (item, Json::Null),
                 value => (key.replace('$', "$$"), value),
             });
-            to_pair_list(pairs).map_err(|error: Error| error.with_default_position(&node.place))?
+            to_pair_list(pairs).map_err(|error: Error| error.with_default_position(&node.position))?
         }
     })
 }
@@ -144,7 +144,7 @@ pub(crate) fn warn_of_unresolved_paths(node: &Node, key: &str, warnings: &mut Ve
     if let Some(path) = path.filter(|path| starts_with_variable(path)) {
         let message =
             format!("if {path} becomes a relative path, it depends on the directory in which the output is used");
-        warnings.push(Warning { place: Some(node.place.clone()), message });
+        warnings.push(Warning { place: Some(node.position.clone()), message });
     }
     match &node.value {
         Value::Map(map) => map.0.iter().for_each(|entry| warn_of_unresolved_paths(&entry.value, &entry.key, warnings)),

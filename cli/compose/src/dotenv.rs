@@ -30,30 +30,30 @@ pub(crate) fn parse_env_file(
     found: &mut Environment,
     warnings: &mut Vec<Warning>,
 ) -> Result<()> {
-    let mut known = found.clone();
-    known.extend(environment.clone());
+    let mut variables = found.clone();
+    variables.extend(environment.clone());
     let text = content(file, text)?;
-    let (mut place, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
+    let (mut position, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
     let (mut rest, mut previous) = (text, text);
     while let Some(statement) = skip_to_next_statement(&mut rest) {
-        place.line += previous[..previous.len() - statement.len()].matches('\n').count();
+        position.line += previous[..previous.len() - statement.len()].matches('\n').count();
         previous = statement;
-        let mut interpolation = Interpolation::with_redacted_errors(&known);
+        let mut interpolation = Interpolation::with_redacted_errors(&variables);
         let (name, value) = parse_variable_assignment(statement, &mut rest, &mut interpolation)
-            .map_err(|words| Error::at(&place, words))?;
+            .map_err(|reason| Error::at(&position, reason))?;
         // What looks like a variable may be the rest of a password, so it is not quoted.
-        if !interpolation.take_warnings(&place).is_empty() {
+        if !interpolation.take_warnings(&position).is_empty() {
             let message = format!(
                 "the value of {name} refers to a variable that is not set, which becomes a blank string. For a literal $, write $$ \
                  or put the value in single quotes."
             );
-            warnings.push(Warning { place: Some(place.clone()), message });
+            warnings.push(Warning { place: Some(position.clone()), message });
         }
         if let Some(value) = value.or_else(|| environment.get(&name).cloned()) {
-            text::reject_undecodable_text(&value).map_err(|words| Error::at(&place, words))?;
-            size.add_within_limits(TreeSize { values: 1, bytes: value.len(), depth: 0 }, &place)?;
+            text::reject_undecodable_text(&value).map_err(|reason| Error::at(&position, reason))?;
+            size.add_within_limits(TreeSize { values: 1, bytes: value.len(), depth: 0 }, &position)?;
             if !environment.contains_key(&name) {
-                known.insert(name.clone(), value.clone());
+                variables.insert(name.clone(), value.clone());
             }
             found.insert(name, value);
         }
@@ -72,10 +72,10 @@ pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environme
             continue;
         }
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value.to_owned())));
-        let place = Place { file: Arc::from(file), line: index + 1 };
-        text::reject_undecodable_text(line).map_err(|words| Error::at(&place, words))?;
+        let position = Place { file: Arc::from(file), line: index + 1 };
+        text::reject_undecodable_text(line).map_err(|message| Error::at(&position, message))?;
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(Error::at(&place, INVALID_LINE));
+            return Err(Error::at(&position, INVALID_LINE));
         }
         if let Some(value) = value.or_else(|| environment.get(name).cloned()) {
             found.insert(name.to_owned(), value);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_variables_are_read_as_compose_reads_them() {
+    fn env_file_parsing_matches_docker_compose() {
         let environment = Environment::from([("HOME".to_owned(), "/root".to_owned())]);
         let text = "# a comment\nA=1 # one\nexport B = 'x $A'\nC=\"$A\\n\\$A\"\n\nHOME\nNONE\nD=a#b\nE=\"two\nlines\" # more\nF: yaml\nG=";
         let found = read("app.env", text, &environment).unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn no_error_quotes_a_value() {
+    fn env_file_errors_do_not_leak_values() {
         let environment = Environment::new();
         for text in ["A='hunter2", "A hunter2", "A B=hunter2", "A=hunter2${", "A=${B:-hunter2${}}"] {
             let error = read("app.env", text, &environment).unwrap_err().to_string();

@@ -44,7 +44,7 @@ fn normalize_at_path(node: &mut Node, path: &str, allowed: &[&str]) -> Result<()
         Value::Map(map) => map.get_mut(key).map_or(Ok(()), |inner| normalize_at_path(inner, rest, allowed)),
         Value::Text(text) if path.is_empty() && !text.is_empty() && !allowed.contains(&text.as_str()) => {
             if !allowed.iter().any(|value| value.eq_ignore_ascii_case(text)) {
-                return Err(Error::at(&node.place, format!("{text:?} is not one of {}", allowed.join(", "))));
+                return Err(Error::at(&node.position, format!("{text:?} is not one of {}", allowed.join(", "))));
             }
             text.make_ascii_lowercase();
             Ok(())

@@ -64,7 +64,10 @@ impl Loader<'_> {
             };
             let name = &here.1;
             if !seen.insert(here.clone()) {
-                return Err(Error::at(&extends.place, format!("Circular reference: service {name:?} extends itself")));
+                return Err(Error::at(
+                    &extends.position,
+                    format!("Circular reference: service {name:?} extends itself"),
+                ));
             }
             let (other, mut file) = (extends.text_at_key("service").to_owned(), here.0.clone());
             if !extends.text_at_key("file").is_empty() {
@@ -78,16 +81,16 @@ impl Loader<'_> {
                 files.insert(file.clone(), services_in_document(&whole).collect());
             }
             if !files.get(&file).is_some_and(|services| services.contains_key(&other)) {
-                let words =
+                let message =
                     format!("cannot extend service {name:?}: service {other:?} not found in {}", file.display());
-                return Err(Error::at(&extends.place, words));
+                return Err(Error::at(&extends.position, message));
             }
             chain.push((std::mem::replace(&mut here, (file, other)), service));
         };
         for ((file, name), service) in chain.into_iter().rev() {
             // `!reset` in the extended service applies to its own files only.
             merge::finalize_merged_tree(&mut resolved, &["services", &name]);
-            self.copied.add_within_limits(resolved.tree_size(), &service.place)?;
+            self.copied.add_within_limits(resolved.tree_size(), &service.position)?;
             resolved = merge::merge_with_override(resolved, service, &["services", &name])?;
             files.entry(file).or_default().insert(name, resolved.clone());
         }

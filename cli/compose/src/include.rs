@@ -30,15 +30,15 @@ impl Loader<'_> {
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let mut all = Node::new(&document.place, Value::Map(Map::default()));
+        let mut all = Node::new(&document.position, Value::Map(Map::default()));
         let Some(include) = document.as_map_mut().and_then(|top| top.remove("include")) else { return Ok(all) };
         for one in include.as_list().ok_or_else(|| include.type_error("a list").prepend_path_key("include"))? {
             let mut included = self.load_included_project(one, base, environment)?;
             remove_identical_resources(&mut included, &all);
             if let Some((section, entry, earlier)) = resources_defined_in_both(&included, &all).next() {
-                let words =
-                    format!("conflicts with what is included from {}: define it in one of them only", earlier.place);
-                return Err(Error::at(&entry.place, words).prepend_path_key(&entry.key).prepend_path_key(section));
+                let message =
+                    format!("conflicts with what is included from {}: define it in one of them only", earlier.position);
+                return Err(Error::at(&entry.position, message).prepend_path_key(&entry.key).prepend_path_key(section));
             }
             all = merge::merge_with_override(all, included, &[])?;
         }
@@ -51,39 +51,39 @@ impl Loader<'_> {
             items.iter().filter_map(Node::as_text).map(|path| base.to_absolute_path(path)).collect()
         };
         let files = resolved(one.get("path").or(Some(one)));
-        let first = files.first().ok_or_else(|| Error::at(&one.place, "include: a path is missing"))?;
+        let first = files.first().ok_or_else(|| Error::at(&one.position, "include: a path is missing"))?;
         let open = &self.includes.open;
         if let Some(start) = open.iter().position(|other| *other == files) {
             let names = |files: &Vec<PathBuf>| {
                 files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(" + ")
             };
             let chain: Vec<String> = open[start..].iter().chain([&files]).map(names).collect();
-            return Err(Error::at(&one.place, format!("include cycle detected: {}", chain.join(" -> "))));
+            return Err(Error::at(&one.position, format!("include cycle detected: {}", chain.join(" -> "))));
         }
         if open.len() >= DEPTH_MAX {
-            return Err(Error::at(&one.place, format!("includes are nested more than {DEPTH_MAX} deep")));
+            return Err(Error::at(&one.position, format!("includes are nested more than {DEPTH_MAX} deep")));
         }
-        let own = self.path_base_for_directory(&match one.text_at_key("project_directory") {
+        let included_base = self.path_base_for_directory(&match one.text_at_key("project_directory") {
             "" => first.parent().unwrap_or(&base.directory).to_owned(),
             directory => base.to_absolute_path(directory),
         });
         let mut environment = environment.clone();
         read_env_files(
             &mut environment,
-            &own.directory,
+            &included_base.directory,
             &resolved(one.get("env_file")),
             self.request.read,
             &mut self.warnings,
         )
-        .map_err(|error| error.with_default_position(&one.place))?;
-        let key = (files, own.directory.clone(), environment);
+        .map_err(|error| error.with_default_position(&one.position))?;
+        let key = (files, included_base.directory.clone(), environment);
         let included = match self.includes.loaded.get(&key) {
             Some(included) => included.clone(),
             None => {
                 self.includes.open.push(key.0.clone());
-                let mut included = self.load_and_merge_files(&key.0, &own, &key.2)?;
+                let mut included = self.load_and_merge_files(&key.0, &included_base, &key.2)?;
                 self.includes.open.pop();
-                own.set_default_build_contexts(&mut included);
+                included_base.set_default_build_contexts(&mut included);
                 self.resolve_included_variables(&mut included, &key.2);
                 if let Some(top) = included.as_map_mut() {
                     // A misplaced `x-skep` stays, to be refused.
@@ -94,7 +94,7 @@ impl Loader<'_> {
                 included
             }
         };
-        self.copied.add_within_limits(included.tree_size(), &one.place)?;
+        self.copied.add_within_limits(included.tree_size(), &one.position)?;
         Ok(included)
     }
 
@@ -132,8 +132,9 @@ fn resources_defined_in_both<'a>(
     other: &'a Node,
 ) -> impl Iterator<Item = (&'a str, &'a Entry, &'a Entry)> {
     RESOURCES.into_iter().flat_map(move |section| {
-        let (own, others) = (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
-        let entries = own.into_iter().flat_map(|map| &map.0);
+        let (included_map, others) =
+            (included.get(section).and_then(Node::as_map), other.get(section).and_then(Node::as_map));
+        let entries = included_map.into_iter().flat_map(|map| &map.0);
         entries.filter_map(move |entry| Some((section, entry, others?.entry(&entry.key)?)))
     })
 }

@@ -14,7 +14,7 @@ pub(crate) struct Interpolation<'a> {
     environment: &'a Environment,
     /// Variables that are unset and have no default.
     missing: BTreeSet<String>,
-    /// An error does not quote the text.
+    /// Whether errors omit the text being interpolated.
     is_discreet: bool,
     /// The bytes that variables have expanded to so far.
     expanded: usize,
@@ -52,16 +52,16 @@ impl<'a> Interpolation<'a> {
             }),
             Value::Text(text) if !text.contains('$') => Ok(()),
             Value::Text(text) => {
-                *text = self.interpolate(text).map_err(|words| Error::at(&node.place, words))?;
-                warnings.extend(self.take_warnings(&node.place));
+                *text = self.interpolate(text).map_err(|message| Error::at(&node.position, message))?;
+                warnings.extend(self.take_warnings(&node.position));
                 Ok(())
             }
         }
     }
 
     /// A warning for each unset variable since the last call.
-    pub(crate) fn take_warnings(&mut self, place: &Place) -> Vec<Warning> {
-        std::mem::take(&mut self.missing).iter().map(|name| unset_variable_warning(place, name)).collect()
+    pub(crate) fn take_warnings(&mut self, position: &Place) -> Vec<Warning> {
+        std::mem::take(&mut self.missing).iter().map(|name| unset_variable_warning(position, name)).collect()
     }
 
     /// Interpolates one string.
@@ -124,14 +124,14 @@ impl<'a> Interpolation<'a> {
         let value = self.environment.get(name).filter(|value| !is_strict || !value.is_empty()).cloned();
         let mut characters = operation.chars();
         let operator = characters.next();
-        let words = characters.as_str();
+        let operand = characters.as_str();
         Ok(Some(match (operator, value) {
             (Some('-' | '?'), Some(value)) => value,
-            (Some('-'), None) | (Some('+'), Some(_)) => self.interpolate_at_depth(words, depth + 1)?,
+            (Some('-'), None) | (Some('+'), Some(_)) => self.interpolate_at_depth(operand, depth + 1)?,
             (Some('+'), None) => String::new(),
             (Some('?'), None) => {
-                let words = self.interpolate_at_depth(words, depth + 1)?;
-                return Err(format!("required variable {name} is missing a value: {words}"));
+                let operand = self.interpolate_at_depth(operand, depth + 1)?;
+                return Err(format!("required variable {name} is missing a value: {operand}"));
             }
             _ => return Ok(None),
         }))
@@ -148,9 +148,9 @@ impl<'a> Interpolation<'a> {
     }
 }
 
-fn unset_variable_warning(place: &Place, name: &str) -> Warning {
+fn unset_variable_warning(position: &Place, name: &str) -> Warning {
     let message = format!("The {name:?} variable is not set. Defaulting to a blank string.");
-    Warning { place: Some(place.clone()), message }
+    Warning { place: Some(position.clone()), message }
 }
 
 /// The length of the variable name at the start of a string.
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_for_a_variable() {
+    fn interpolation_handles_defaults_alternatives_and_required_variables() {
         for (text, expected) in [
             ("$A-${A}", "1-1"),
             ("$$A $${A}", "$A ${A}"),

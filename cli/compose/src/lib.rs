@@ -12,7 +12,7 @@
 //! Invariants:
 //! - **Everything has a source position**: errors, warnings, and keys that a caller does not support
 //!   ([`Project::place`]).
-//! - **No key is dropped in silence**: one that the specification does not know is an error.
+//! - **No key is silently dropped**: a key that is not in the specification is an error.
 //! - Parsing is bounded in depth and size, so a malicious file cannot exhaust resources.
 
 mod bundle;

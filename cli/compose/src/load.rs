@@ -31,7 +31,7 @@ pub struct Request<'a> {
     pub directory: PathBuf,
     /// The project name. Defaults to `name` in the files, then to the directory's name.
     pub name: Option<String>,
-    /// The caller's variables.
+    /// The caller's environment variables.
     pub environment: Environment,
     /// Env files to read instead of `.env`.
     pub env_files: Vec<PathBuf>,
@@ -133,36 +133,36 @@ pub(crate) fn read_file(request: &Request<'_>, path: &Path) -> Result<String> {
 }
 
 pub(crate) fn file_open_error(path: &Path, failure: &io::Error) -> Error {
-    let words = match failure.kind() {
+    let reason = match failure.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
         _ => failure.to_string(),
     };
-    Error::new(format!("open {}: {words}", path.display()))
+    Error::new(format!("open {}: {reason}", path.display()))
 }
 
-/// Adds variables from the `named` env files, or else from `.env` in `directory`. Existing variables take precedence.
+/// Adds variables from the `env_files` env files, or else from `.env` in `directory`. Existing variables take precedence.
 ///
 /// # Errors
 /// A named file cannot be read or has an invalid line.
 pub fn load_env_files(
     environment: &mut Environment,
     directory: &Path,
-    named: &[PathBuf],
+    env_files: &[PathBuf],
     read: ReadFileFn<'_>,
 ) -> Result<()> {
-    read_env_files(environment, directory, named, read, &mut Vec::new())
+    read_env_files(environment, directory, env_files, read, &mut Vec::new())
 }
 
 pub(crate) fn read_env_files(
     environment: &mut Environment,
     directory: &Path,
-    named: &[PathBuf],
+    env_files: &[PathBuf],
     read: ReadFileFn<'_>,
     warnings: &mut Vec<Warning>,
 ) -> Result<()> {
-    let usual = [directory.join(ENV_FILE)];
-    let files = if named.is_empty() { &usual[..] } else { named };
+    let default_files = [directory.join(ENV_FILE)];
+    let files = if env_files.is_empty() { &default_files[..] } else { env_files };
     let mut found = Environment::new();
     for file in files {
         let path = directory.join(file);
@@ -170,7 +170,7 @@ pub(crate) fn read_env_files(
         let is_absent =
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory);
         let text = match read(&path) {
-            Err(error) if named.is_empty() && is_absent(&error) => continue,
+            Err(error) if env_files.is_empty() && is_absent(&error) => continue,
             text => text.map_err(|error| file_open_error(&path, &error))?,
         };
         dotenv::parse_env_file(&path.display().to_string(), &text, environment, &mut found, warnings)?;
@@ -211,7 +211,9 @@ impl Loader<'_> {
                     && let Some(text) = node.as_text()
                 {
                     let text = Interpolation::new(environment).interpolate(text);
-                    name = Some(project::normalize_project_name(&text.map_err(|words| Error::at(&node.place, words))?));
+                    name = Some(project::normalize_project_name(
+                        &text.map_err(|message| Error::at(&node.position, message))?,
+                    ));
                 }
             }
         }
@@ -228,19 +230,19 @@ impl Loader<'_> {
         base: &PathBase,
         environment: &Environment,
     ) -> Result<Node> {
-        let mut whole = None;
+        let mut merged = None;
         for path in files {
             for mut document in self.load_documents(path, base, environment)? {
                 let included = self.extract_and_load_includes(&mut document, base, environment)?;
                 self.apply_service_extends(&mut document, &included, path, base, environment)?;
-                let below = whole.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
-                whole =
-                    Some(merge::merge_with_override(below, include::merge_over_included(included, document)?, &[])?);
+                let earlier = merged.unwrap_or_else(|| Node::new(&crate::Place::default(), Value::Map(Map::default())));
+                merged =
+                    Some(merge::merge_with_override(earlier, include::merge_over_included(included, document)?, &[])?);
             }
         }
         // An override file may hold nothing but comments.
         let first = files.first().map(|path| path.display().to_string()).unwrap_or_default();
-        whole.ok_or_else(|| Error::new(format!("{first}: empty compose file")))
+        merged.ok_or_else(|| Error::new(format!("{first}: empty compose file")))
     }
 
     /// The documents of a file, interpolated and in the long syntax.
@@ -271,11 +273,11 @@ impl Loader<'_> {
     /// Removes the obsolete `version` key, with a warning.
     fn remove_obsolete_keys(&mut self, tree: &mut Node) {
         let Some(top) = tree.as_map_mut() else { return };
-        let place = top.entry("version").map(|Entry { place, .. }| place.clone());
+        let position = top.entry("version").map(|Entry { position, .. }| position.clone());
         if top.remove("version").is_some() {
             let message = "the attribute `version` is obsolete, it will be ignored, please remove it to avoid potential \
                            confusion";
-            self.warnings.push(Warning { place, message: message.to_owned() });
+            self.warnings.push(Warning { place: position, message: message.to_owned() });
         }
     }
 }

@@ -28,7 +28,7 @@ pub struct LocalProject {
     pub services: Vec<String>,
     /// Skips interpolation.
     pub is_raw: bool,
-    /// The caller's variables.
+    /// The caller's environment variables.
     pub environment: Environment,
 }
 
@@ -123,8 +123,9 @@ impl LocalProject {
     }
 
     fn project_directory(&self) -> Result<PathBuf> {
-        let beside = self.files.first().and_then(|file| file.parent());
-        let directory = self.directory.as_deref().or(beside).filter(|directory| !directory.as_os_str().is_empty());
+        let first_file_dir = self.files.first().and_then(|file| file.parent());
+        let directory =
+            self.directory.as_deref().or(first_file_dir).filter(|directory| !directory.as_os_str().is_empty());
         let directory = absolute(directory.unwrap_or(Path::new(".")))?;
         // The project is named after its directory, so `..` must be resolved.
         Ok(match directory.file_name() {

@@ -39,7 +39,7 @@ pub struct Warning {
 impl fmt::Display for Warning {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.place {
-            Some(place) => write!(formatter, "{place}: {}", self.message),
+            Some(position) => write!(formatter, "{position}: {}", self.message),
             None => formatter.write_str(&self.message),
         }
     }
@@ -48,7 +48,7 @@ impl fmt::Display for Warning {
 /// Why the files are not a valid project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    place: Option<Place>,
+    position: Option<Place>,
     /// The key path of the error, innermost first.
     path: Vec<String>,
     message: String,
@@ -57,17 +57,17 @@ pub struct Error {
 impl Error {
     /// An error without a source position.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { place: None, path: Vec::new(), message: message.into() }
+        Self { position: None, path: Vec::new(), message: message.into() }
     }
 
     /// An error at a source position.
-    pub fn at(place: &Place, message: impl Into<String>) -> Self {
-        Self::new(message).with_default_position(place)
+    pub fn at(position: &Place, message: impl Into<String>) -> Self {
+        Self::new(message).with_default_position(position)
     }
 
     /// Sets the source position, unless a more precise one is already set.
-    pub(crate) fn with_default_position(mut self, place: &Place) -> Self {
-        self.place.get_or_insert_with(|| place.clone());
+    pub(crate) fn with_default_position(mut self, position: &Place) -> Self {
+        self.position.get_or_insert_with(|| position.clone());
         self
     }
 
@@ -84,8 +84,8 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(place) = &self.place {
-            write!(formatter, "{place}: ")?;
+        if let Some(position) = &self.position {
+            write!(formatter, "{position}: ")?;
         }
         if !self.path.is_empty() {
             let path: Vec<&str> = self.path.iter().rev().map(String::as_str).collect();
@@ -102,10 +102,10 @@ impl serde::de::Error for Error {
         Self::new(message.to_string())
     }
 
-    fn unknown_field(field: &str, known: &'static [&'static str]) -> Self {
-        let hint = match skep_common::suggest::closest_match(field, known.iter().copied()) {
+    fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
+        let hint = match skep_common::suggest::closest_match(field, expected.iter().copied()) {
             Some(key) => format!(": did you mean '{key}'?"),
-            None if known.contains(&"services") => ": a service belongs below `services:`".to_owned(),
+            None if expected.contains(&"services") => ": a service belongs below `services:`".to_owned(),
             None => String::new(),
         };
         Self::new(format!("additional properties '{field}' not allowed{hint}"))

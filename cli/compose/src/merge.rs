@@ -10,57 +10,57 @@ use crate::location::{Error, Result};
 use crate::node::{Map, MergeMark, Node, Value};
 use crate::{deferred, extensions};
 
-/// Merges `above` over `below`. `path` is their key path from the document root.
+/// Merges `overlay` over `base`. `path` is their key path from the document root.
 ///
 /// # Errors
-/// They are of different kinds.
-pub(crate) fn merge_with_override(below: Node, above: Node, path: &[&str]) -> Result<Node> {
-    if above.mark != MergeMark::None || below.mark == MergeMark::Reset || is_replaced_instead_of_merged(path) {
-        return Ok(above);
+/// The two values have different types.
+pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> Result<Node> {
+    if overlay.mark != MergeMark::None || base.mark == MergeMark::Reset || is_replaced_instead_of_merged(path) {
+        return Ok(overlay);
     }
-    if above.value == Value::Null {
-        return Ok(below);
+    if overlay.value == Value::Null {
+        return Ok(base);
     }
-    let (place, mark) = (above.place, below.mark);
-    let value = match (below.value, above.value) {
-        (Value::Null, above) => above,
-        (Value::Map(below), Value::Map(above)) if log_drivers_differ(path, &below, &above) => Value::Map(above),
-        (Value::Map(below), Value::Map(above)) => Value::Map(merge_maps(below, above, path)?),
+    let (position, mark) = (overlay.position, base.mark);
+    let value = match (base.value, overlay.value) {
+        (Value::Null, overlay) => overlay,
+        (Value::Map(base), Value::Map(overlay)) if log_drivers_differ(path, &base, &overlay) => Value::Map(overlay),
+        (Value::Map(base), Value::Map(overlay)) => Value::Map(merge_maps(base, overlay, path)?),
         // A list of backups and a hook are replaced as a whole.
-        (_, above) if matches!(path, ["volumes", _, extensions::KEY, "backup", ..]) => above,
-        (Value::List(mut below), Value::List(above)) => {
+        (_, overlay) if matches!(path, ["volumes", _, extensions::KEY, "backup", ..]) => overlay,
+        (Value::List(mut base), Value::List(overlay)) => {
             // Not in `dedup_key_for_path`: a duplicate within one list is an error, as only one may have authentication.
             if matches!(path, ["services", _, extensions::KEY, "routes"]) {
-                let replaced: BTreeSet<String> = above.iter().filter_map(extensions::route::merge_key).collect();
-                below.retain(|route| extensions::route::merge_key(route).is_none_or(|name| !replaced.contains(&name)));
+                let replaced: BTreeSet<String> = overlay.iter().filter_map(extensions::route::merge_key).collect();
+                base.retain(|route| extensions::route::merge_key(route).is_none_or(|name| !replaced.contains(&name)));
             }
-            below.extend(above);
-            Value::List(below)
+            base.extend(overlay);
+            Value::List(base)
         }
-        (Value::Text(_), Value::Text(above)) => Value::Text(above),
-        (below, above) => {
-            let kind = |value| Node::new(&place, value).describe_value_type();
-            let words = format!("cannot override {}: {} with {}", path.join("."), kind(below), kind(above));
-            return Err(Error::at(&place, words));
+        (Value::Text(_), Value::Text(overlay)) => Value::Text(overlay),
+        (base, overlay) => {
+            let kind = |value| Node::new(&position, value).describe_value_type();
+            let message = format!("cannot override {}: {} with {}", path.join("."), kind(base), kind(overlay));
+            return Err(Error::at(&position, message));
         }
     };
-    Ok(Node { value, place, mark, origin: above.origin })
+    Ok(Node { value, position, mark, origin: overlay.origin })
 }
 
-fn merge_maps(mut below: Map, above: Map, path: &[&str]) -> Result<Map> {
+fn merge_maps(mut base: Map, overlay: Map, path: &[&str]) -> Result<Map> {
     let indexes: BTreeMap<String, usize> =
-        below.0.iter().zip(0..).map(|(entry, index)| (entry.key.clone(), index)).collect();
-    for entry in above.0 {
+        base.0.iter().zip(0..).map(|(entry, index)| (entry.key.clone(), index)).collect();
+    for entry in overlay.0 {
         let Some(&index) = indexes.get(&entry.key) else {
-            below.0.push(entry);
+            base.0.push(entry);
             continue;
         };
-        let present = &mut below.0[index];
+        let present = &mut base.0[index];
         let path: Vec<&str> = path.iter().copied().chain([entry.key.as_str()]).collect();
         present.value = merge_with_override(std::mem::take(&mut present.value), entry.value, &path)?;
-        present.place = entry.place;
+        present.position = entry.position;
     }
-    Ok(below)
+    Ok(base)
 }
 
 /// Whether the later file's value replaces the earlier one entirely. For a variable, null is a value too: it selects
@@ -76,9 +76,9 @@ fn is_replaced_instead_of_merged(path: &[&str]) -> bool {
 }
 
 /// The options of one log driver mean nothing to another.
-fn log_drivers_differ(path: &[&str], below: &Map, above: &Map) -> bool {
-    let drivers = (below.get("driver"), above.get("driver"));
-    matches!(path, ["services", _, "logging"]) && matches!(drivers, (Some(below), Some(above)) if below != above)
+fn log_drivers_differ(path: &[&str], base: &Map, overlay: &Map) -> bool {
+    let drivers = (base.get("driver"), overlay.get("driver"));
+    matches!(path, ["services", _, "logging"]) && matches!(drivers, (Some(base), Some(overlay)) if base != overlay)
 }
 
 /// Finishes a merge: applies and clears the merge marks, and keeps the later of two list items with the same key.
@@ -110,17 +110,17 @@ type DedupKeyFn = fn(&Node) -> String;
 
 /// A later item replaces an earlier one with the same key, at the earlier position.
 fn dedup_by_key(list: Vec<Node>, identity: DedupKeyFn) -> Vec<Node> {
-    let (mut kept, mut places) = (Vec::<Node>::new(), BTreeMap::new());
+    let (mut unique, mut indexes) = (Vec::<Node>::new(), BTreeMap::new());
     for item in list {
-        match places.get(&identity(&item)) {
-            Some(index) => kept[*index] = item,
+        match indexes.get(&identity(&item)) {
+            Some(index) => unique[*index] = item,
             None => {
-                places.insert(identity(&item), kept.len());
-                kept.push(item);
+                indexes.insert(identity(&item), unique.len());
+                unique.push(item);
             }
         }
     }
-    kept
+    unique
 }
 
 /// The function that identifies items of the list at `path`, if they must be unique.
@@ -157,8 +157,8 @@ fn file_target_path(directory: &str, item: &Node) -> String {
 }
 
 fn port_dedup_key(item: &Node) -> String {
-    let or = |key: &str, usual: &str| match item.text_at_key(key) {
-        "" => usual.to_owned(),
+    let or = |key: &str, fallback: &str| match item.text_at_key(key) {
+        "" => fallback.to_owned(),
         text => text.to_owned(),
     };
     let (host, published) = (or("host_ip", "0.0.0.0"), item.text_at_key("published"));

@@ -182,7 +182,7 @@ pub struct Build {
     pub ulimits: BTreeMap<String, Ulimit>,
 }
 
-/// A secret or a config as a file of a container.
+/// A secret or config mounted as a file in a container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FileMount {

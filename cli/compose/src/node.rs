@@ -6,7 +6,7 @@ use crate::location::{Error, Place};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
-    pub(crate) place: Place,
+    pub(crate) position: Place,
     pub(crate) mark: MergeMark,
     pub(crate) origin: Origin,
 }
@@ -25,7 +25,7 @@ pub(crate) enum Origin {
 /// How a value is merged with an earlier one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MergeMark {
-    /// It is merged.
+    /// The value is merged normally.
     #[default]
     None,
     /// `!reset`: removes both values.
@@ -50,16 +50,16 @@ pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 impl TreeSize {
     /// Adds to a running total, and fails if it exceeds the size limits.
-    pub(crate) fn add_within_limits(&mut self, more: TreeSize, place: &Place) -> Result<(), Error> {
-        (self.values, self.bytes) = (self.values + more.values, self.bytes + more.bytes);
+    pub(crate) fn add_within_limits(&mut self, added: TreeSize, position: &Place) -> Result<(), Error> {
+        (self.values, self.bytes) = (self.values + added.values, self.bytes + added.bytes);
         if self.values > VALUES_MAX {
             return Err(Error::at(
-                place,
+                position,
                 format!("the project is too large: it expands to more than {VALUES_MAX} values"),
             ));
         }
         if self.bytes > BYTES_MAX {
-            return Err(Error::at(place, format!("the values expand to more than {} MiB", BYTES_MAX >> 20)));
+            return Err(Error::at(position, format!("the values expand to more than {} MiB", BYTES_MAX >> 20)));
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ pub(crate) struct Map(pub(crate) Vec<Entry>);
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) key: String,
-    pub(crate) place: Place,
+    pub(crate) position: Place,
     pub(crate) value: Node,
     /// Identifies the mapping of its file in which the key is written, even after `<<` has copied it. 0 if it was not parsed from YAML.
     pub(crate) mapping_id: usize,
@@ -132,30 +132,30 @@ impl Map {
     pub(crate) fn set(&mut self, key: &str, value: Node) {
         match self.get_mut(key) {
             Some(present) => *present = value,
-            None => self.0.push(Entry { key: key.to_owned(), place: value.place.clone(), value, mapping_id: 0 }),
+            None => self.0.push(Entry { key: key.to_owned(), position: value.position.clone(), value, mapping_id: 0 }),
         }
     }
 }
 
 impl Node {
-    pub(crate) fn new(place: &Place, value: Value) -> Self {
-        Self { value, place: place.clone(), mark: MergeMark::None, origin: Origin::Plain }
+    pub(crate) fn new(position: &Place, value: Value) -> Self {
+        Self { value, position: position.clone(), mark: MergeMark::None, origin: Origin::Plain }
     }
 
-    pub(crate) fn text(place: &Place, text: impl Into<String>) -> Self {
-        Self::new(place, Value::Text(text.into()))
+    pub(crate) fn text(position: &Place, text: impl Into<String>) -> Self {
+        Self::new(position, Value::Text(text.into()))
     }
 
     /// A map of these strings, omitting empty ones.
-    pub(crate) fn string_map<const N: usize>(place: &Place, fields: [(&str, &str); N]) -> Self {
-        let given = fields.into_iter().filter(|(_, text)| !text.is_empty());
+    pub(crate) fn string_map<const N: usize>(position: &Place, fields: [(&str, &str); N]) -> Self {
+        let non_empty = fields.into_iter().filter(|(_, text)| !text.is_empty());
         let entry = |(key, text): (&str, &str)| Entry {
             key: key.to_owned(),
-            place: place.clone(),
-            value: Self::text(place, text),
+            position: position.clone(),
+            value: Self::text(position, text),
             mapping_id: 0,
         };
-        Self::new(place, Value::Map(Map(given.map(entry).collect())))
+        Self::new(position, Value::Map(Map(non_empty.map(entry).collect())))
     }
 
     pub(crate) fn as_text(&self) -> Option<&str> {
@@ -209,11 +209,11 @@ impl Node {
     /// The source position of the last key of a nested key path.
     pub(crate) fn position_of_key_path(&self, path: &[&str]) -> Option<&Place> {
         let (key, rest) = path.split_first()?;
-        let (place, value) = match self.as_list() {
-            Some(items) => items.get(key.parse::<usize>().ok()?).map(|item| (&item.place, item))?,
-            None => self.as_map()?.entry(key).map(|entry| (&entry.place, &entry.value))?,
+        let (position, value) = match self.as_list() {
+            Some(items) => items.get(key.parse::<usize>().ok()?).map(|item| (&item.position, item))?,
+            None => self.as_map()?.entry(key).map(|entry| (&entry.position, &entry.value))?,
         };
-        if rest.is_empty() { Some(place) } else { value.position_of_key_path(rest) }
+        if rest.is_empty() { Some(position) } else { value.position_of_key_path(rest) }
     }
 
     /// Its size with everything below it.
@@ -223,11 +223,11 @@ impl Node {
             let depth = sum.depth.max(inner.depth + 1);
             TreeSize { values: sum.values + inner.values, bytes: sum.bytes + key.len() + inner.bytes, depth }
         };
-        let own = TreeSize { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
+        let node_size = TreeSize { values: 1, bytes: self.as_text().map_or(0, str::len), depth: 0 };
         match &self.value {
-            Value::Null | Value::Text(_) => own,
-            Value::List(list) => list.iter().map(|item| ("", item)).fold(own, add),
-            Value::Map(map) => map.0.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold(own, add),
+            Value::Null | Value::Text(_) => node_size,
+            Value::List(list) => list.iter().map(|item| ("", item)).fold(node_size, add),
+            Value::Map(map) => map.0.iter().map(|entry| (entry.key.as_str(), &entry.value)).fold(node_size, add),
         }
     }
 
@@ -243,6 +243,6 @@ impl Node {
 
     /// The error for a value that is not of the `expected` type.
     pub(crate) fn type_error(&self, expected: &str) -> Error {
-        Error::at(&self.place, format!("must be {expected}, not {}", self.describe_value_type()))
+        Error::at(&self.position, format!("must be {expected}, not {}", self.describe_value_type()))
     }
 }

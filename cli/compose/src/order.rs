@@ -14,9 +14,9 @@ enum VisitState {
 /// # Errors
 /// A dependency cycle, as the services in it.
 pub(crate) fn topological_sort<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> Result<Vec<&'a str>, Vec<&'a str>> {
-    let (mut seen, mut sorted) = (BTreeMap::new(), Vec::new());
+    let (mut states, mut sorted) = (BTreeMap::new(), Vec::new());
     for &name in needs.keys() {
-        visit_dependencies_first(name, needs, &mut seen, &mut Vec::new(), &mut sorted)?;
+        visit_dependencies_first(name, needs, &mut states, &mut Vec::new(), &mut sorted)?;
     }
     Ok(sorted)
 }
@@ -24,23 +24,23 @@ pub(crate) fn topological_sort<'a>(needs: &BTreeMap<&'a str, Vec<&'a str>>) -> R
 fn visit_dependencies_first<'a>(
     name: &'a str,
     needs: &BTreeMap<&'a str, Vec<&'a str>>,
-    seen: &mut BTreeMap<&'a str, VisitState>,
+    states: &mut BTreeMap<&'a str, VisitState>,
     trail: &mut Vec<&'a str>,
     sorted: &mut Vec<&'a str>,
 ) -> Result<(), Vec<&'a str>> {
     trail.push(name);
-    match seen.get(name) {
+    match states.get(name) {
         Some(VisitState::Done) => {}
         Some(VisitState::Open) => {
-            let begin = trail.iter().position(|other| *other == name).unwrap_or(0);
-            return Err(trail.split_off(begin));
+            let cycle_start = trail.iter().position(|other| *other == name).unwrap_or(0);
+            return Err(trail.split_off(cycle_start));
         }
         None => {
-            seen.insert(name, VisitState::Open);
+            states.insert(name, VisitState::Open);
             for &needed in needs.get(name).into_iter().flatten() {
-                visit_dependencies_first(needed, needs, seen, trail, sorted)?;
+                visit_dependencies_first(needed, needs, states, trail, sorted)?;
             }
-            seen.insert(name, VisitState::Done);
+            states.insert(name, VisitState::Done);
             sorted.push(name);
         }
     }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_needed_comes_first_and_a_circle_is_named() {
+    fn topological_sort_puts_dependencies_first_and_reports_cycles() {
         let needs = |all: &[(&'static str, &[&'static str])]| {
             all.iter().map(|(name, needed)| (*name, needed.to_vec())).collect::<BTreeMap<_, _>>()
         };

@@ -57,8 +57,8 @@ pub(crate) fn escape_dollars(value: &mut Value) {
     }
 }
 
-pub(crate) fn to_yaml(whole: &Value) -> Result<String> {
-    yaml_serde::to_string(whole).map_err(|error| Error::new(error.to_string()))
+pub(crate) fn to_yaml(document: &Value) -> Result<String> {
+    yaml_serde::to_string(document).map_err(|error| Error::new(error.to_string()))
 }
 
 /// A mapping as a list of `NAME[=VALUE]`, in which the names are interpolated too.
@@ -113,7 +113,7 @@ fn remove_empty_values(key: &str, value: Value, source: Option<&Node>) -> Option
             let field = |(name, value): (String, Value)| {
                 let source = source.and_then(|node| node.get(&name));
                 let value = match key {
-                    // A name alone says that it is used.
+                    // Keep empty entries: the name alone declares the network or dependency.
                     "networks" | "depends_on" => prune_collection_item(value, source),
                     _ => remove_empty_values(&name, value, source)?,
                 };

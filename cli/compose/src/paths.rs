@@ -47,7 +47,7 @@ impl PathBase {
     pub(crate) fn resolve_document_paths(&self, document: &mut Node) {
         for_each_in_section(document, "services", |service| self.resolve_service_paths(service));
         for kind in ["secrets", "configs"] {
-            for_each_in_section(document, kind, |blob| self.field(blob, "file"));
+            for_each_in_section(document, kind, |resource| self.field(resource, "file"));
         }
         for_each_in_section(document, "volumes", |volume| {
             // A volume of the `local` driver that bind-mounts a directory.
@@ -64,7 +64,7 @@ impl PathBase {
     pub(crate) fn set_default_build_contexts(&self, project: &mut Node) {
         for_each_in_section(project, "services", |service| {
             let Some(build) = field(service, "build").filter(|build| build.get("context").is_none()) else { return };
-            let context = Node::text(&build.place, self.resolve("."));
+            let context = Node::text(&build.position, self.resolve("."));
             if let Some(build) = build.as_map_mut() {
                 build.set("context", context);
             }
@@ -128,7 +128,7 @@ fn for_each_item(node: &mut Node, key: &str, change: impl Fn(&mut Node)) {
 /// Whether a build context is a local directory, not a remote repository or image.
 fn is_local_build_context(context: &str) -> bool {
     !context.contains("://")
-        && !["git@", "github.com/", "service:", "target:"].iter().any(|far| context.starts_with(far))
+        && !["git@", "github.com/", "service:", "target:"].iter().any(|prefix| context.starts_with(prefix))
 }
 
 /// Removes `.` and `..` lexically.
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_beside_their_file() {
+    fn relative_paths_resolve_against_compose_file_directory() {
         let base = PathBase { directory: "/srv/shop".into(), home: Some("/root".into()), defers_variables: false };
         for (path, expected) in [
             (".", "/srv/shop"),

@@ -53,7 +53,7 @@ pub struct Project {
 pub enum Source {
     /// It already exists.
     External,
-    /// A file of this machine.
+    /// A local file.
     File(PathBuf),
     /// The content is given by the project.
     Text(String),
@@ -97,17 +97,17 @@ impl Project {
         if !request.is_raw {
             crate::enums::normalize_enum_values(&mut tree)?;
         }
-        let Model { name: said, services, networks, volumes, secrets, configs, models } =
+        let Model { name: declared_name, services, networks, volumes, secrets, configs, models } =
             read::deserialize_from_node(&tree)?;
         if !request.is_raw {
             crate::extensions::validate::validate_values(&tree)?;
         }
-        let usual_name = usual_name.into_iter().chain([said]).find(|name| !name.is_empty());
+        let usual_name = usual_name.into_iter().chain([declared_name]).find(|name| !name.is_empty());
         let usual_name = usual_name.unwrap_or_else(|| project_name_from_directory(&request.directory));
-        let named = with_same_profile_dependencies(&services, &request.services);
+        let selected = with_same_profile_dependencies(&services, &request.services);
         let is_active = |name: &String, service: &Service| {
             service.profiles.is_empty()
-                || named.contains(name)
+                || selected.contains(name)
                 || matches!(context.service_files, ServiceFiles::Resolved(enabled) if enabled.contains_key(name))
                 || service.profiles.iter().any(|it| context.enables_profile(it))
         };
@@ -130,12 +130,12 @@ impl Project {
             bundled_contents: None,
             is_raw: request.is_raw,
         };
-        let words = "models are not supported: run one as a service";
+        let message = "models are not supported: run one as a service";
         if let Some(model) = models.keys().next() {
-            return Err(project.key_error(&["models", model], words));
+            return Err(project.key_error(&["models", model], message));
         }
         if let Some((name, _)) = project.services.iter().find(|(_, service)| !service.models.is_empty()) {
-            return Err(project.key_error(&["services", name, "models"], words));
+            return Err(project.key_error(&["services", name, "models"], message));
         }
         project.apply_service_defaults(&context, warnings)?;
         project.assign_default_resource_names();
@@ -156,13 +156,13 @@ impl Project {
     }
 
     /// An error about the key at `path`.
-    pub fn key_error(&self, path: &[&str], words: impl std::fmt::Display) -> Error {
-        with_key_position(&self.tree, Error::new(format!("{}: {words}", path.join("."))), path)
+    pub fn key_error(&self, path: &[&str], message: impl std::fmt::Display) -> Error {
+        with_key_position(&self.tree, Error::new(format!("{}: {message}", path.join("."))), path)
     }
 
     /// A warning about the key at `path`.
-    pub fn warning(&self, path: &[&str], words: impl std::fmt::Display) -> Warning {
-        Warning { place: self.place(path).cloned(), message: format!("{}: {words}", path.join(".")) }
+    pub fn warning(&self, path: &[&str], message: impl std::fmt::Display) -> Warning {
+        Warning { place: self.place(path).cloned(), message: format!("{}: {message}", path.join(".")) }
     }
 
     /// The service names, dependencies first.
@@ -179,18 +179,18 @@ impl Project {
         if let Some(name) = names.iter().find(|name| !self.services.contains_key(*name)) {
             return Err(Error::new(format!("no such service: {name}")));
         }
-        let mut wanted: Vec<&str> = names.iter().map(String::as_str).collect();
+        let mut selected: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut next = 0;
-        while let Some(service) = wanted.get(next).and_then(|name| self.services.get(*name)) {
+        while let Some(service) = selected.get(next).and_then(|name| self.services.get(*name)) {
             next += 1;
-            let more = service.depends_on.keys().filter(|_| with_dependencies).map(String::as_str);
-            let more: Vec<&str> = more.filter(|name| !wanted.contains(name)).collect();
-            wanted.extend(more);
+            let dependencies = service.depends_on.keys().filter(|_| with_dependencies).map(String::as_str);
+            let dependencies: Vec<&str> = dependencies.filter(|name| !selected.contains(name)).collect();
+            selected.extend(dependencies);
         }
         Ok(self
             .services_in_dependency_order()
             .into_iter()
-            .filter(|name| names.is_empty() || wanted.contains(name))
+            .filter(|name| names.is_empty() || selected.contains(name))
             .collect())
     }
 
@@ -200,8 +200,9 @@ impl Project {
         while let Some(name) = found.get(next).cloned() {
             next += 1;
             let dependents = self.services.iter().filter(|(_, other)| restarts_with(other, &name));
-            let more: Vec<String> = dependents.map(|(key, _)| key.clone()).filter(|key| !found.contains(key)).collect();
-            found.extend(more);
+            let added: Vec<String> =
+                dependents.map(|(key, _)| key.clone()).filter(|key| !found.contains(key)).collect();
+            found.extend(added);
         }
         found
     }
@@ -210,8 +211,8 @@ impl Project {
     ///
     /// # Errors
     /// It has no source, or names an unset variable, or the project is from another machine: see [`Self::bundled_content`].
-    pub fn secret_or_config_source(&self, kind: &str, key: &str, blob: &Blob) -> Result<Source> {
-        match (blob, &blob.environment) {
+    pub fn secret_or_config_source(&self, kind: &str, key: &str, resource: &Blob) -> Result<Source> {
+        match (resource, &resource.environment) {
             (Blob { external: true, .. }, _) => Ok(Source::External),
             _ if self.bundled_contents.is_some() => Err(self.key_error(&[kind, key], "its source is on the client")),
             (Blob { file: Some(file), .. }, _) => Ok(Source::File(PathBuf::from(file))),
@@ -240,7 +241,7 @@ impl Project {
         output::to_yaml(&self.to_document()?)
     }
 
-    /// The same as JSON.
+    /// Renders the project as JSON.
     ///
     /// # Errors
     /// It cannot be written as JSON.
@@ -250,11 +251,11 @@ impl Project {
 
     /// The project as a document that loads as the same project.
     pub(crate) fn to_document(&self) -> Result<serde_json::Value> {
-        let mut whole = output::project_to_json(self, &self.tree)?;
+        let mut document = output::project_to_json(self, &self.tree)?;
         if !self.is_raw {
-            output::escape_dollars(&mut whole);
+            output::escape_dollars(&mut document);
         }
-        Ok(whole)
+        Ok(document)
     }
 
     fn dependency_graph(&self) -> BTreeMap<&str, Vec<&str>> {
@@ -314,21 +315,21 @@ impl Project {
     /// An unnamed resource is called `PROJECT_KEY`, or just `KEY` if it is external.
     fn assign_default_resource_names(&mut self) {
         let project = &self.name;
-        let settle = |key: &String, name: &mut String, external: bool| {
+        let assign_name = |key: &String, name: &mut String, external: bool| {
             if name.is_empty() {
                 *name = if external { key.clone() } else { format!("{project}_{key}") };
             }
         };
-        self.networks.iter_mut().for_each(|(key, network)| settle(key, &mut network.name, network.external));
-        self.volumes.iter_mut().for_each(|(key, volume)| settle(key, &mut volume.name, volume.external));
-        let blobs = self.secrets.iter_mut().chain(&mut self.configs);
-        blobs.for_each(|(key, blob)| settle(key, &mut blob.name, blob.external));
+        self.networks.iter_mut().for_each(|(key, network)| assign_name(key, &mut network.name, network.external));
+        self.volumes.iter_mut().for_each(|(key, volume)| assign_name(key, &mut volume.name, volume.external));
+        let resources = self.secrets.iter_mut().chain(&mut self.configs);
+        resources.for_each(|(key, resource)| assign_name(key, &mut resource.name, resource.external));
     }
 
     fn validate_services_and_dependencies(&mut self, warnings: &mut Vec<Warning>) -> Result<()> {
-        let known: BTreeSet<String> = self.services.keys().cloned().collect();
+        let defined: BTreeSet<String> = self.services.keys().cloned().collect();
         for service in self.services.values_mut() {
-            service.depends_on.retain(|name, dependency| dependency.required || known.contains(name));
+            service.depends_on.retain(|name, dependency| dependency.required || defined.contains(name));
         }
         for (name, service) in &self.services {
             self.validate_service(name, service)?;
@@ -341,8 +342,8 @@ impl Project {
                 );
             }
             if service.pull_refresh_after.is_some() && service.pull_policy.as_deref() != Some("refresh") {
-                let words = "applies only with `pull_policy: refresh`";
-                warnings.push(self.warning(&["services", name, "pull_refresh_after"], words));
+                let message = "applies only with `pull_policy: refresh`";
+                warnings.push(self.warning(&["services", name, "pull_refresh_after"], message));
             }
         }
         match order::topological_sort(&self.dependency_graph()) {
@@ -355,16 +356,17 @@ impl Project {
     }
 
     fn validate_service(&self, name: &str, service: &Service) -> Result<()> {
-        let undefined = |key: &str, what: &str, other: &str| {
-            let words = format!("service {name:?} refers to undefined {what} {other}: invalid compose project");
-            self.key_error(&["services", name, key], words)
+        let undefined = |key: &str, resource_kind: &str, other: &str| {
+            let reason =
+                format!("service {name:?} refers to undefined {resource_kind} {other}: invalid compose project");
+            self.key_error(&["services", name, key], reason)
         };
         if service.image.is_none() && service.build.is_none() && service.provider.is_none() {
-            let words = "neither an image nor a build context is specified: invalid compose project";
-            return Err(self.key_error(&["services", name], words));
+            let reason = "neither an image nor a build context is specified: invalid compose project";
+            return Err(self.key_error(&["services", name], reason));
         }
-        if let Err(words) = ImagePolicy::of(service) {
-            return Err(self.key_error(&["services", name, "pull_policy"], words));
+        if let Err(reason) = ImagePolicy::of(service) {
+            return Err(self.key_error(&["services", name, "pull_policy"], reason));
         }
         if let Some(other) = service.depends_on.keys().find(|other| !self.services.contains_key(*other)) {
             let hint = if self.inactive.contains_key(other) { " (its profile is not active)" } else { "" };
@@ -375,8 +377,8 @@ impl Project {
             return Err(self.key_error(&["services", name, "depends_on"], message));
         }
         if service.network_mode.is_some() && !service.networks.is_empty() {
-            let words = "network_mode and networks exclude each other: invalid compose project";
-            return Err(self.key_error(&["services", name, "network_mode"], words));
+            let reason = "network_mode and networks exclude each other: invalid compose project";
+            return Err(self.key_error(&["services", name, "network_mode"], reason));
         }
         if let Some(other) = service.networks.keys().find(|other| !self.networks.contains_key(*other)) {
             return Err(undefined("networks", "network", other));
@@ -386,12 +388,12 @@ impl Project {
         if let Some(other) = volumes.find_map(|mount| mount.source.as_deref().filter(is_unknown)) {
             return Err(undefined("volumes", "volume", other));
         }
-        for (key, what, mounts, blobs) in [
+        for (key, resource_kind, mounts, defined) in [
             ("secrets", "secret", &service.secrets, &self.secrets),
             ("configs", "config", &service.configs, &self.configs),
         ] {
-            if let Some(mount) = mounts.iter().find(|mount| !blobs.contains_key(&mount.source)) {
-                return Err(undefined(key, what, &mount.source));
+            if let Some(mount) = mounts.iter().find(|mount| !defined.contains_key(&mount.source)) {
+                return Err(undefined(key, resource_kind, &mount.source));
             }
         }
         Ok(())
@@ -399,16 +401,16 @@ impl Project {
 }
 
 /// The named services, plus their dependencies that share one of their profiles or have none.
-fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, named: &[String]) -> BTreeSet<String> {
+fn with_same_profile_dependencies(services: &BTreeMap<String, Service>, requested: &[String]) -> BTreeSet<String> {
     let profiles: Vec<&String> =
-        named.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
-    let (mut found, mut left) = (BTreeSet::new(), named.to_vec());
-    while let Some(name) = left.pop() {
+        requested.iter().filter_map(|name| services.get(name)).flat_map(|it| &it.profiles).collect();
+    let (mut found, mut pending) = (BTreeSet::new(), requested.to_vec());
+    while let Some(name) = pending.pop() {
         let Some(mut service) = services.get(&name).cloned().filter(|_| found.insert(name)) else { continue };
         add_implicit_dependencies(&mut service);
         let is_alike =
             |other: &Service| other.profiles.is_empty() || other.profiles.iter().any(|it| profiles.contains(&it));
-        left.extend(service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(is_alike)));
+        pending.extend(service.depends_on.into_keys().filter(|other| services.get(other).is_some_and(is_alike)));
     }
     found
 }
@@ -440,7 +442,7 @@ fn service_entries(tree: &Node) -> &[crate::node::Entry] {
 
 fn with_key_position(tree: &Node, error: Error, path: &[&str]) -> Error {
     match tree.position_of_key_path(path) {
-        Some(place) => error.with_default_position(place),
+        Some(position) => error.with_default_position(position),
         None => error,
     }
 }
@@ -455,8 +457,9 @@ fn add_implicit_dependencies(service: &mut Service) {
     let modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
     let shared = modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
     let from = service.volumes_from.iter().filter(|from| !from.starts_with("container:")).map(String::as_str);
-    let named = service.links.iter().map(String::as_str).chain(from).map(|text| text.split(':').next().unwrap_or(text));
-    let needed: Vec<String> = shared.chain(named).map(str::to_owned).collect();
+    let linked =
+        service.links.iter().map(String::as_str).chain(from).map(|text| text.split(':').next().unwrap_or(text));
+    let needed: Vec<String> = shared.chain(linked).map(str::to_owned).collect();
     for name in needed {
         let dependency = Dependency { condition: Condition::Started, restart: true, required: true };
         service.depends_on.entry(name).or_insert(dependency);
@@ -478,14 +481,14 @@ pub(crate) fn resolve_service_variables(
         }
         let text = load::read_file(request, path)?;
         // Values in the file may refer to the project's variables, or else to the service's.
-        let own = service.environment.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
-        let known: Environment = own.chain(environment.clone()).collect();
+        let service_env = service.environment.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
+        let lookup_env: Environment = service_env.chain(environment.clone()).collect();
         match file.format.as_deref() {
             Some("raw") => found.extend(dotenv::parse_raw_env_file(&file.path, &text, environment)?),
             Some(format) => {
                 return Err(Error::new(format!("unsupported env_file format {format:?}: only raw is supported")));
             }
-            None => dotenv::parse_env_file(&file.path, &text, &known, &mut found, warnings)?,
+            None => dotenv::parse_env_file(&file.path, &text, &lookup_env, &mut found, warnings)?,
         }
     }
     let mut variables: BTreeMap<_, _> = found.into_iter().map(|(name, value)| (name, Some(value))).collect();

@@ -36,7 +36,7 @@ impl ImagePolicy {
                 Some(age) => Ok(Some(Self::After(age))),
                 None => Err(format!("pull_refresh_after {text:?} is not a duration such as 12h or 1w2d")),
             },
-            (Some(word), _) => Self::read(word).map(Some),
+            (Some(policy), _) => Self::read(policy).map(Some),
         }
     }
 
@@ -44,18 +44,18 @@ impl ImagePolicy {
     ///
     /// # Errors
     /// The value is not a known policy.
-    pub fn read(word: &str) -> Result<Self, String> {
+    pub fn read(policy: &str) -> Result<Self, String> {
         let every = |text: &str| text.strip_prefix("every_").and_then(parse_refresh_interval);
-        match word {
+        match policy {
             "always" => Ok(Self::Always),
             "missing" | "if_not_present" => Ok(Self::Missing),
             "never" => Ok(Self::Never),
             "build" => Ok(Self::Build),
             "daily" => Ok(Self::After(Duration::from_secs(DAY))),
             "weekly" => Ok(Self::After(Duration::from_secs(7 * DAY))),
-            _ => every(word).map(Self::After).ok_or_else(|| {
+            _ => every(policy).map(Self::After).ok_or_else(|| {
                 format!(
-                    "{word:?} is not one of always, missing, never, build, daily, weekly or every_DURATION (such \
+                    "{policy:?} is not one of always, missing, never, build, daily, weekly or every_DURATION (such \
                          as every_12h)"
                 )
             }),
@@ -88,13 +88,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_pulled_as_often_as_their_service_says() {
-        let policy = |word: &str, after: Option<&str>| {
-            let (pull_policy, pull_refresh_after) = (Some(word.to_owned()), after.map(str::to_owned));
+    fn compose_pull_policy_and_refresh_interval_are_parsed() {
+        let policy = |text: &str, after: Option<&str>| {
+            let (pull_policy, pull_refresh_after) = (Some(text.to_owned()), after.map(str::to_owned));
             ImagePolicy::of(&Service { pull_policy, pull_refresh_after, ..Service::default() })
         };
         let after = |seconds| Ok::<_, String>(Some(ImagePolicy::After(Duration::from_secs(seconds))));
-        for (word, expected) in [
+        for (text, expected) in [
             ("", Ok(None)),
             ("if_not_present", Ok(Some(ImagePolicy::Missing))),
             ("daily", after(86_400)),
@@ -102,11 +102,11 @@ mod tests {
             ("every_12h", after(43_200)),
             ("every_1w2d3m4s", after(777_784)),
         ] {
-            assert_eq!(policy(word, None), expected, "{word}");
+            assert_eq!(policy(text, None), expected, "{text}");
         }
         assert_eq!(policy("refresh", Some("1d")), after(86_400));
-        for word in ["sometimes", "every_", "every_5", "every_5x", "every_99999999999999999999w", "refresh"] {
-            assert!(policy(word, None).is_err(), "{word}");
+        for text in ["sometimes", "every_", "every_5", "every_5x", "every_99999999999999999999w", "refresh"] {
+            assert!(policy(text, None).is_err(), "{text}");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::node::{Entry, Node, Value};
 /// # Errors
 /// The node has the wrong type or an unknown key.
 pub(crate) fn deserialize_from_node<'de, T: serde::Deserialize<'de>>(node: &'de Node) -> Result<T> {
-    T::deserialize(node).map_err(|error| error.with_default_position(&node.place))
+    T::deserialize(node).map_err(|error| error.with_default_position(&node.position))
 }
 
 /// Parses Go's and YAML's boolean spellings.
@@ -36,9 +36,9 @@ macro_rules! numbers {
             let text = word(self)?;
             match text.trim().parse::<$kind>() {
                 Ok(number) => visitor.$visit(number),
-                Err(_) if text.trim().parse::<i128>().is_ok() => Err(Error::at(&self.place, format!("{text} is out of range"))),
-                Err(_) if text.trim().parse::<f64>().is_ok() => Err(Error::at(&self.place, format!("{text} is not a whole number"))),
-                Err(_) => Err(Error::at(&self.place, format!("{text:?} is not a number"))),
+                Err(_) if text.trim().parse::<i128>().is_ok() => Err(Error::at(&self.position, format!("{text} is out of range"))),
+                Err(_) if text.trim().parse::<f64>().is_ok() => Err(Error::at(&self.position, format!("{text} is not a whole number"))),
+                Err(_) => Err(Error::at(&self.position, format!("{text:?} is not a number"))),
             }
         }
     )+};
@@ -57,7 +57,7 @@ impl<'de> Deserializer<'de> for &'de Node {
                 "true" => visitor.visit_bool(true),
                 "false" => visitor.visit_bool(false),
                 text => match (text.parse::<i64>(), text.parse::<f64>()) {
-                    // What is written back has to be what was read.
+                    // Treat the text as a number only if it round-trips unchanged.
                     (Ok(number), _) if number.to_string() == text => visitor.visit_i64(number),
                     (_, Ok(number)) if number.to_string() == text && number.is_finite() => visitor.visit_f64(number),
                     _ => visitor.visit_borrowed_str(text),
@@ -69,8 +69,8 @@ impl<'de> Deserializer<'de> for &'de Node {
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let text = word(self)?;
         match parse_bool(text) {
-            Some(answer) => visitor.visit_bool(answer),
-            None => Err(Error::at(&self.place, format!("{text:?} is neither true nor false"))),
+            Some(parsed) => visitor.visit_bool(parsed),
+            None => Err(Error::at(&self.position, format!("{text:?} is neither true nor false"))),
         }
     }
 
@@ -111,14 +111,14 @@ impl<'de> Deserializer<'de> for &'de Node {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match &self.value {
-            Value::Null => visitor.visit_seq(Items { left: &[], number: 0 }),
-            Value::List(list) => visitor.visit_seq(Items { left: list, number: 0 }),
+            Value::Null => visitor.visit_seq(Items { remaining: &[], number: 0 }),
+            Value::List(list) => visitor.visit_seq(Items { remaining: list, number: 0 }),
             _ => Err(self.type_error("a list")),
         }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_map(Entries { left: map_entries(self)?, current: None, is_open: false })
+        visitor.visit_map(Entries { remaining: map_entries(self)?, current: None, is_open: false })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -128,7 +128,7 @@ impl<'de> Deserializer<'de> for &'de Node {
         visitor: V,
     ) -> Result<V::Value> {
         validate::validate_keys(name, fields, map_entries(self)?)?;
-        visitor.visit_map(Entries { left: map_entries(self)?, current: None, is_open: true })
+        visitor.visit_map(Entries { remaining: map_entries(self)?, current: None, is_open: true })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -139,7 +139,7 @@ impl<'de> Deserializer<'de> for &'de Node {
     ) -> Result<V::Value> {
         let text = word(self)?;
         if !variants.contains(&text) {
-            return Err(Error::at(&self.place, format!("{text:?} is not one of {}", variants.join(", "))));
+            return Err(Error::at(&self.position, format!("{text:?} is not one of {}", variants.join(", "))));
         }
         let word: StrDeserializer<'_, Error> = text.into_deserializer();
         visitor.visit_enum(word)
@@ -151,7 +151,7 @@ impl<'de> Deserializer<'de> for &'de Node {
 }
 
 struct Items<'de> {
-    left: &'de [Node],
+    remaining: &'de [Node],
     number: usize,
 }
 
@@ -159,12 +159,12 @@ impl<'de> SeqAccess<'de> for Items<'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
-        let Some((first, rest)) = self.left.split_first() else { return Ok(None) };
+        let Some((first, rest)) = self.remaining.split_first() else { return Ok(None) };
         let number = self.number;
-        (self.left, self.number) = (rest, number + 1);
+        (self.remaining, self.number) = (rest, number + 1);
         let read = seed
             .deserialize(first)
-            .map_err(|error| error.with_default_position(&first.place).prepend_path_key(&number.to_string()));
+            .map_err(|error| error.with_default_position(&first.position).prepend_path_key(&number.to_string()));
         read.map(Some)
     }
 }
@@ -179,7 +179,7 @@ fn map_entries(node: &Node) -> Result<&[Entry]> {
 }
 
 struct Entries<'de> {
-    left: &'de [Entry],
+    remaining: &'de [Entry],
     current: Option<&'de Entry>,
     /// The keys are defined by the specification, and `x-…` keys other than `x-skep` are skipped.
     is_open: bool,
@@ -191,21 +191,21 @@ impl<'de> MapAccess<'de> for Entries<'de> {
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {
         if self.is_open {
             let extensions = self
-                .left
+                .remaining
                 .iter()
                 .take_while(|entry| entry.key.starts_with("x-") && entry.key != extensions::KEY)
                 .count();
-            self.left = self.left.get(extensions..).unwrap_or_default();
+            self.remaining = self.remaining.get(extensions..).unwrap_or_default();
         }
-        let Some((first, rest)) = self.left.split_first() else { return Ok(None) };
-        (self.left, self.current) = (rest, Some(first));
+        let Some((first, rest)) = self.remaining.split_first() else { return Ok(None) };
+        (self.remaining, self.current) = (rest, Some(first));
         let key: StrDeserializer<'_, Error> = first.key.as_str().into_deserializer();
-        seed.deserialize(key).map(Some).map_err(|error| error.with_default_position(&first.place))
+        seed.deserialize(key).map(Some).map_err(|error| error.with_default_position(&first.position))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
         let Some(entry) = self.current.take() else { return Err(Error::custom("a value without a key")) };
         seed.deserialize(&entry.value)
-            .map_err(|error| error.with_default_position(&entry.value.place).prepend_path_key(&entry.key))
+            .map_err(|error| error.with_default_position(&entry.value.position).prepend_path_key(&entry.key))
     }
 }

@@ -9,8 +9,8 @@ use crate::node::{Map, Node, Value};
 ///
 /// # Errors
 /// The port specification is invalid.
-pub(crate) fn expand_ports(place: &Place, text: &str) -> Result<Vec<Node>> {
-    let invalid = |what: &str| Error::at(place, format!("invalid port {text:?}: {what}"));
+pub(crate) fn expand_ports(position: &Place, text: &str) -> Result<Vec<Node>> {
+    let invalid = |reason: &str| Error::at(position, format!("invalid port {text:?}: {reason}"));
     let (ports, protocol) = split_protocol(text);
     let protocol = protocol.to_ascii_lowercase();
     let (before, target) = ports.rsplit_once(':').unwrap_or(("", ports));
@@ -24,7 +24,7 @@ pub(crate) fn expand_ports(place: &Place, text: &str) -> Result<Vec<Node>> {
             ("published", published.as_str()),
             ("protocol", protocol.as_str()),
         ];
-        Node::string_map(place, fields)
+        Node::string_map(position, fields)
     };
     Ok(pair_host_and_container_ports(published, target, invalid)?.into_iter().map(port).collect())
 }
@@ -34,13 +34,13 @@ pub(crate) fn expand_ports(place: &Place, text: &str) -> Result<Vec<Node>> {
 /// # Errors
 /// The range is invalid.
 pub(crate) fn expand_port_range(long: &Node) -> Result<Vec<Node>> {
-    let invalid = |what: &str| Error::at(&long.place, format!("invalid range of ports: {what}"));
+    let invalid = |reason: &str| Error::at(&long.position, format!("invalid range of ports: {reason}"));
     let port = |(published, target): (String, String)| {
         let mut port = long.clone();
         if let Some(fields) = port.as_map_mut() {
-            fields.set("target", Node::text(&long.place, target));
+            fields.set("target", Node::text(&long.position, target));
             if !published.is_empty() {
-                fields.set("published", Node::text(&long.place, published));
+                fields.set("published", Node::text(&long.position, published));
             }
         }
         port
@@ -81,8 +81,8 @@ fn pair_host_and_container_ports(
 ///
 /// # Errors
 /// It has no target, or too many parts.
-pub(crate) fn expand_volume(place: &Place, text: &str) -> Result<Node> {
-    let invalid = |why: &str| Error::at(place, format!("invalid spec: {text}: {why}"));
+pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
+    let invalid = |reason: &str| Error::at(position, format!("invalid spec: {text}: {reason}"));
     let parts: Vec<&str> = text.split(':').collect();
     if parts.iter().any(|part| part.is_empty()) {
         return Err(invalid("empty section between colons"));
@@ -109,14 +109,14 @@ pub(crate) fn expand_volume(place: &Place, text: &str) -> Result<Node> {
         }
     }
     let mut mount =
-        Node::string_map(place, [("type", kind), ("source", source), ("target", target), ("read_only", read_only)]);
+        Node::string_map(position, [("type", kind), ("source", source), ("target", target), ("read_only", read_only)]);
     if let Some(fields) = mount.as_map_mut() {
         if is_path {
             let mut options = Map::default();
-            bind.into_iter().for_each(|(key, value)| options.set(key, Node::text(place, value)));
-            fields.set("bind", Node::new(place, Value::Map(options)));
+            bind.into_iter().for_each(|(key, value)| options.set(key, Node::text(position, value)));
+            fields.set("bind", Node::new(position, Value::Map(options)));
         } else if !no_copy.is_empty() {
-            fields.set("volume", Node::string_map(place, [("nocopy", no_copy)]));
+            fields.set("volume", Node::string_map(position, [("nocopy", no_copy)]));
         }
     }
     Ok(mount)
@@ -132,11 +132,11 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
         for option in text.split(':').nth(2).unwrap_or_default().split(',') {
             if !option.is_empty() && !KNOWN.split(' ').any(|known| known == option) {
                 let message = format!("volume {text}: the unknown option {option:?} is ignored");
-                warnings.push(Warning { place: Some(volume.place.clone()), message });
+                warnings.push(Warning { place: Some(volume.position.clone()), message });
             } else if option == "Z" && !text.starts_with(['.', '/', '~']) {
                 let message =
                     format!("volume {text}: \"Z\" is ignored: only a bind mount gets a private SELinux label");
-                warnings.push(Warning { place: Some(volume.place.clone()), message });
+                warnings.push(Warning { place: Some(volume.position.clone()), message });
             }
         }
     }
@@ -144,7 +144,7 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
 }
 
 /// `SOURCE[:TARGET[:PERMISSIONS]]`, or the name of a device of the Container Device Interface.
-pub(crate) fn expand_device(place: &Place, text: &str) -> Node {
+pub(crate) fn expand_device(position: &Place, text: &str) -> Node {
     let mut parts = text.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
     let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
@@ -153,7 +153,7 @@ pub(crate) fn expand_device(place: &Place, text: &str) -> Node {
         true => (source, target),
         false => (target, permissions),
     };
-    Node::string_map(place, [("source", source), ("target", target), ("permissions", permissions)])
+    Node::string_map(position, [("source", source), ("target", target), ("permissions", permissions)])
 }
 
 fn is_device_permissions(text: &str) -> bool {

@@ -12,14 +12,14 @@ use std::path::Path;
 use crate::model::Condition;
 use crate::{Environment, Loaded, Project, Request, Source, load};
 
-/// Loads `/p/compose.yaml`, `/p/more.yaml` over it where there is one, among other files.
-fn loaded(files: &[(&str, &str)], with: impl Fn(&mut Request<'_>)) -> Result<Loaded, String> {
-    let known: BTreeMap<&Path, &str> = files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
-    let read = |path: &Path| match known.get(path) {
+/// Loads `/p/compose.yaml` from `files`, with `/p/more.yaml` as an override if present.
+fn loaded(files: &[(&str, &str)], configure: impl Fn(&mut Request<'_>)) -> Result<Loaded, String> {
+    let contents: BTreeMap<&Path, &str> = files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
+    let read = |path: &Path| match contents.get(path) {
         Some(text) => Ok((*text).to_owned()),
         None => Err(io::Error::from(io::ErrorKind::NotFound)),
     };
-    let paths = ["/p/compose.yaml", "/p/more.yaml"].into_iter().filter(|path| known.contains_key(Path::new(path)));
+    let paths = ["/p/compose.yaml", "/p/more.yaml"].into_iter().filter(|path| contents.contains_key(Path::new(path)));
     let mut request = Request {
         files: paths.map(Into::into).collect(),
         directory: "/p".into(),
@@ -31,7 +31,7 @@ fn loaded(files: &[(&str, &str)], with: impl Fn(&mut Request<'_>)) -> Result<Loa
         is_raw: false,
         read: &read,
     };
-    with(&mut request);
+    configure(&mut request);
     load(&request).map_err(|error| error.to_string())
 }
 
@@ -39,8 +39,8 @@ fn project(text: &str) -> Project {
     loaded(&[("/p/compose.yaml", text)], |_| {}).unwrap().project
 }
 
-fn merged(below: &str, above: &str) -> Project {
-    loaded(&[("/p/compose.yaml", below), ("/p/more.yaml", above)], |_| {}).unwrap().project
+fn merged(base: &str, overlay: &str) -> Project {
+    loaded(&[("/p/compose.yaml", base), ("/p/more.yaml", overlay)], |_| {}).unwrap().project
 }
 
 fn refused(text: &str) -> String {
@@ -53,7 +53,7 @@ fn web(keys: &str) -> String {
 }
 
 #[test]
-fn errors_and_warnings_name_the_line() {
+fn compose_errors_and_warnings_include_file_and_line() {
     for (keys, expected) in [
         ("imagee: x", "/p/compose.yaml:4: services.web: additional properties 'imagee' not allowed"),
         ("privileged: maybe", "/p/compose.yaml:4: services.web.privileged: \"maybe\" is neither true nor false"),
@@ -76,7 +76,7 @@ fn errors_and_warnings_name_the_line() {
 }
 
 #[test]
-fn short_forms_are_made_long() {
+fn compose_short_syntax_expands_to_long_syntax() {
     let keys = "command: sh -c 'a b'\nports: [\"127.0.0.1:8080-8081:80-81/udp\", 443, \"8000-8010:90\"]\n\
                 volumes: [\"./a:/a:ro,cached\", \"data:/b\", /c]\nulimits: {nofile: 5}\nhealthcheck: {test: exit 0}\n\
                 devices: [\"/dev/a:/dev/b:r\"]\nextra_hosts: {h: 1.2.3.4, six: [\"[::1]\"]}\ncpu_quota: 25000\ncpu_rt_runtime: 400ms\ngpus: all\nstop_grace_period: 1m30s\nmem_limit: 64m\n\
@@ -107,7 +107,7 @@ fn short_forms_are_made_long() {
 }
 
 #[test]
-fn anchors_merge_keys_and_extensions_are_known() {
+fn compose_supports_yaml_anchors_merge_keys_and_extensions() {
     let text = "x-base: &base {restart: always, tty: true}\nservices:\n  web:\n    <<: *base\n    tty: false\n    image: a\n    x-own: {b: 1}\n";
     let project = project(text);
     let web = &project.services["web"];
@@ -118,12 +118,12 @@ fn anchors_merge_keys_and_extensions_are_known() {
 }
 
 #[test]
-fn a_later_file_adds_replaces_and_resets() {
-    let below = web("command: a b\nports: [\"80:80\", \"81:81\"]\nenvironment: {A: x, B: y, C: w}\nlabels: {a: b}\n\
+fn compose_override_file_adds_replaces_and_resets_values() {
+    let base = web("command: a b\nports: [\"80:80\", \"81:81\"]\nenvironment: {A: x, B: y, C: w}\nlabels: {a: b}\n\
                      dns: 1.1.1.1\nlogging: {driver: syslog, options: {tag: a}}\nvolumes: [\"/a:/x\"]\nexpose: [1]");
-    let above = "services:\n  web:\n    command: [c]\n    ports: !override [\"90:90\"]\n    environment: [B=z, C]\n    labels: !reset null\n\
+    let overlay = "services:\n  web:\n    command: [c]\n    ports: !override [\"90:90\"]\n    environment: [B=z, C]\n    labels: !reset null\n\
                  \x20   dns: [2.2.2.2]\n    logging: {driver: json-file}\n    volumes: [\"/b:/x\"]\n    expose: [1, 2]\n  db: {image: db}\n";
-    let project = merged(&below, above);
+    let project = merged(&base, overlay);
     let web = &project.services["web"];
     assert_eq!(web.command.as_ref().unwrap(), &["c"]);
     assert_eq!(web.ports.iter().map(|port| port.target).collect::<Vec<_>>(), [90]);
@@ -136,7 +136,7 @@ fn a_later_file_adds_replaces_and_resets() {
 }
 
 #[test]
-fn services_extend_others_here_and_elsewhere() {
+fn compose_extends_resolves_within_and_across_files() {
     let files = [
         (
             "/p/compose.yaml",
@@ -157,7 +157,7 @@ fn services_extend_others_here_and_elsewhere() {
 }
 
 #[test]
-fn other_projects_are_included_with_their_own_directory_and_variables() {
+fn compose_include_uses_directory_and_variables_of_included_project() {
     let files = [
         (
             "/p/compose.yaml",
@@ -182,15 +182,15 @@ fn other_projects_are_included_with_their_own_directory_and_variables() {
 }
 
 #[test]
-fn two_includes_may_only_define_a_service_in_the_same_way() {
+fn compose_includes_may_repeat_service_only_if_identical() {
     let included = "services:\n  log: {image: log}\n  db: {image: db, group_add: [a]}\n";
-    let with = |own: &str| {
-        let text = format!("include: [a.yaml, b.yaml]\nservices:\n  web: {{image: web}}\n  {own}\n");
+    let load_with = |extra_service: &str| {
+        let text = format!("include: [a.yaml, b.yaml]\nservices:\n  web: {{image: web}}\n  {extra_service}\n");
         let all = "include: [a.yaml]\nservices: {}\n";
         loaded(&[("/p/compose.yaml", &text), ("/p/a.yaml", included), ("/p/b.yaml", all)], |_| {})
     };
-    // By two ways, and here once more, it is the same one.
-    let project = with("db: {group_add: [a], image: db}").unwrap().project;
+    // An identical service, included twice and defined here again, counts once.
+    let project = load_with("db: {group_add: [a], image: db}").unwrap().project;
     assert_eq!((project.services.len(), project.services["db"].group_add.len()), (3, 1));
     let other = [
         ("/p/compose.yaml", "include: [a.yaml, b.yaml]"),
@@ -205,7 +205,7 @@ fn two_includes_may_only_define_a_service_in_the_same_way() {
 }
 
 #[test]
-fn files_of_variables_have_all_their_forms() {
+fn compose_env_file_forms_and_label_file_are_loaded() {
     let files = [
         (
             "/p/compose.yaml",
@@ -229,13 +229,13 @@ fn files_of_variables_have_all_their_forms() {
 }
 
 #[test]
-fn profiles_say_who_is_there() {
+fn compose_profiles_select_enabled_services() {
     let text =
         "services:\n  web: {image: a}\n  debug: {image: b, profiles: [debug]}\n  test: {image: c, profiles: test}\n";
     let names = |profiles: &[&str], services: &[&str]| {
-        let own = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        let to_strings = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let loaded = loaded(&[("/p/compose.yaml", text)], |request| {
-            (request.profiles, request.services) = (own(profiles), own(services));
+            (request.profiles, request.services) = (to_strings(profiles), to_strings(services));
         });
         loaded.unwrap().project.services.into_keys().collect::<Vec<_>>().join(" ")
     };
@@ -244,16 +244,17 @@ fn profiles_say_who_is_there() {
     assert_eq!(names(&["*"], &[]), "debug test web");
     assert_eq!(names(&[], &["test"]), "test web");
     let files = [("/p/compose.yaml", text), ("/p/.env", "COMPOSE_PROFILES=debug, other\n")];
-    let with = |profiles: &[String]| loaded(&files, |request| request.profiles = profiles.to_vec()).unwrap().project;
-    assert!(with(&[]).services.contains_key("debug"), "the variable's");
-    assert!(!with(&["test".to_owned()]).services.contains_key("debug"));
+    let with_profiles =
+        |profiles: &[String]| loaded(&files, |request| request.profiles = profiles.to_vec()).unwrap().project;
+    assert!(with_profiles(&[]).services.contains_key("debug"), "the variable's");
+    assert!(!with_profiles(&["test".to_owned()]).services.contains_key("debug"));
     let needy = "services:\n  web: {image: a, depends_on: [debug]}\n  debug: {image: b, profiles: [debug]}\n";
     assert!(refused(needy).contains("undefined service debug (its profile is not active)"));
     assert!(refused("services: {web: {image: a, depends_on: [traefik]}}").contains("remove the dependency"));
 }
 
 #[test]
-fn dependencies_have_conditions_and_an_order() {
+fn compose_depends_on_sets_conditions_and_service_order() {
     let text = "services:\n  a:\n    image: a\n    depends_on:\n      b: {condition: service_healthy}\n      c: {condition: service_completed_successfully}\n      \
                 none: {condition: service_started, required: false}\n  b: {image: b, links: [\"c:d\"]}\n  c: {image: c}\n";
     let project = project(text);
@@ -269,7 +270,7 @@ fn dependencies_have_conditions_and_an_order() {
 }
 
 #[test]
-fn who_is_restarted_with_others_is_known() {
+fn compose_restart_includes_linked_and_restart_true_dependents() {
     let text = "services:\n  db: {image: a}\n  app: {image: a, depends_on: {db: {condition: service_started, restart: true}}}\n  \
                 web: {image: a, links: [app]}\n  other: {image: a, depends_on: [db]}\n";
     let project = project(text);
@@ -280,7 +281,7 @@ fn who_is_restarted_with_others_is_known() {
 }
 
 #[test]
-fn secrets_and_configs_come_from_everywhere() {
+fn compose_secret_and_config_sources_are_resolved() {
     let text = "services: {}\nsecrets:\n  file: {file: ./s}\n  variable: {environment: A}\n  there: {external: true}\n  old: {external: {name: older}}\n  \
                 none: {}\nconfigs:\n  inline: {content: \"a is ${A}\"}\n";
     let project = project(text);
@@ -295,13 +296,13 @@ fn secrets_and_configs_come_from_everywhere() {
 }
 
 #[test]
-fn a_project_is_called_as_its_file_or_directory_says() {
+fn compose_project_name_comes_from_request_env_file_or_directory() {
     assert_eq!(project("services: {}\n").name, "p");
     let text = "name: shop-${A}\nservices:\n  web: {image: \"${COMPOSE_PROJECT_NAME}\"}\n";
-    let named = project(text);
-    assert_eq!((named.name.as_str(), named.services["web"].image.as_deref()), ("shop-1", Some("shop-1")));
-    let given = loaded(&[("/p/compose.yaml", text)], |request| request.name = Some("mine".to_owned())).unwrap();
-    assert_eq!((given.project.name.as_str(), given.project.usual_name.as_str()), ("mine", "shop-1"));
+    let from_file = project(text);
+    assert_eq!((from_file.name.as_str(), from_file.services["web"].image.as_deref()), ("shop-1", Some("shop-1")));
+    let explicit = loaded(&[("/p/compose.yaml", text)], |request| request.name = Some("mine".to_owned())).unwrap();
+    assert_eq!((explicit.project.name.as_str(), explicit.project.usual_name.as_str()), ("mine", "shop-1"));
     let files = [("/p/compose.yaml", text), ("/p/.env", "COMPOSE_PROJECT_NAME=other\n")];
     let stack = loaded(&files, |request| request.name = Some("mine".to_owned())).unwrap().project;
     assert_eq!((stack.name.as_str(), stack.usual_name.as_str()), ("mine", "other"));
@@ -309,7 +310,7 @@ fn a_project_is_called_as_its_file_or_directory_says() {
 }
 
 #[test]
-fn what_config_prints_is_the_same_project() {
+fn compose_config_output_reloads_as_same_project() {
     let text = web(
         "command: [\"\", a]\nports: [\"80:80\"]\nenvironment: {EMPTY: \"\", HASH: $$2y$$word}\ndepends_on: {db: {condition: service_started, required: false}}\n\
                     volumes: [\"data:/data\"]\ncpus: 0.5\ninit: false",
@@ -328,7 +329,7 @@ fn what_config_prints_is_the_same_project() {
 }
 
 #[test]
-fn a_service_that_is_named_brings_what_it_needs_of_its_profile() {
+fn selected_compose_service_enables_dependencies_in_same_profile() {
     let text = "services:\n  job: {image: a, profiles: [tools], depends_on: [db]}\n  db: {image: a, profiles: [tools]}\n  \
                 shell: {image: a, profiles: [tools]}\n";
     let project =
@@ -337,7 +338,7 @@ fn a_service_that_is_named_brings_what_it_needs_of_its_profile() {
 }
 
 #[test]
-fn what_is_included_or_extended_keeps_to_its_own_files() {
+fn merge_tags_and_paths_are_scoped_to_extended_or_included_file() {
     let files = [
         ("/p/compose.yaml", &*format!("include: [sub/built.yaml]\n{}", web("ports: [\"1:1\"]\nenvironment: {K: v}"))),
         ("/p/more.yaml", "services:\n  web: {extends: {file: base.yaml, service: base}}\n"),
@@ -350,18 +351,18 @@ fn what_is_included_or_extended_keeps_to_its_own_files() {
 }
 
 #[test]
-fn a_secret_takes_the_place_of_one_in_the_same_file() {
-    let below = format!("{}secrets: {{s: {{file: s}}, t: {{file: t}}}}\n", web("secrets: [s]"));
-    let project = merged(&below, &web("secrets: [{source: t, target: /run/secrets/s}]"));
+fn compose_override_replaces_secret_with_same_target() {
+    let base = format!("{}secrets: {{s: {{file: s}}, t: {{file: t}}}}\n", web("secrets: [s]"));
+    let project = merged(&base, &web("secrets: [{source: t, target: /run/secrets/s}]"));
     assert!(matches!(&project.services["web"].secrets[..], [only] if only.source == "t"));
 }
 
-/// Nothing that the specification has is unknown, or lost when a project is printed.
+/// Every key of the specification is accepted, and preserved when the project is printed.
 #[test]
-fn every_key_is_read_and_written() {
-    let beside = [("/p/base.yaml", "services:\n  base: {labels: {from: base}}\n"), ("/p/words.env", "WORD='a'\n")];
+fn every_compose_spec_key_round_trips() {
+    let extra_files = [("/p/base.yaml", "services:\n  base: {labels: {from: base}}\n"), ("/p/words.env", "WORD='a'\n")];
     let project = |text: &str| {
-        let files = [&[("/p/compose.yaml", text)][..], &beside].concat();
+        let files = [&[("/p/compose.yaml", text)][..], &extra_files].concat();
         loaded(&files, |_| {}).unwrap().project
     };
     let first = project(include_str!("../tests/every_key.yaml"));
@@ -371,16 +372,16 @@ fn every_key_is_read_and_written() {
     assert_eq!((&first.secrets, &first.configs), (&second.secrets, &second.configs));
 }
 
-/// A stack of 200 services is read at once: each value is looked at a few times, however many there are.
+/// A stack of 200 services loads quickly: each value is visited only a few times, regardless of the total.
 #[test]
-fn many_services_are_read() {
+fn compose_file_with_200_services_loads() {
     let services: String =
         (0..200).map(|n| format!("  s{n}:\n    image: nginx\n    ports: [\"{}:80\"]\n", 8000 + n)).collect();
     assert_eq!(project(&format!("services:\n{services}")).services_in_dependency_order().len(), 200);
 }
 
 #[test]
-fn within_brackets_and_quotes_lines_begin_anywhere() {
+fn yaml_flow_and_quoted_continuation_lines_allow_any_indentation() {
     for keys in [
         "command: [\n  \"a\",\n  \"b\"\n]",
         "command: [\na,\nb\n]",
@@ -398,7 +399,7 @@ fn within_brackets_and_quotes_lines_begin_anywhere() {
 }
 
 #[test]
-fn a_mode_may_be_a_number_as_docker_writes_it() {
+fn compose_file_mode_accepts_decimal_and_octal() {
     let numbers = [("292", 0o444), ("365", 0o555), ("256", 0o400), ("420", 0o644), ("1023", 0o1777)];
     let octal = [("0365", 0o365), ("0o440", 0o440), ("400", 0o400), ("460", 0o460), ("755", 0o755), ("1777", 0o1777)];
     for (text, mode) in numbers.into_iter().chain(octal) {
@@ -409,13 +410,13 @@ fn a_mode_may_be_a_number_as_docker_writes_it() {
 }
 
 #[test]
-fn a_protocol_may_be_in_capitals() {
+fn compose_port_protocol_may_be_uppercase() {
     let project = project(&web("ports: [\"53:53/UDP\"]"));
     assert_eq!(project.services["web"].ports[0].protocol.as_deref(), Some("udp"));
 }
 
 #[test]
-fn ports_in_the_long_syntax_may_be_ranges() {
+fn compose_long_syntax_ports_accept_ranges() {
     let ports = |list: &str| project(&web(&format!("ports: [{list}]"))).services["web"].ports.clone();
     let each = "{target: 80, published: 90, mode: host}, {target: 81, published: 91, mode: host}";
     assert_eq!(ports("{target: 80-81, published: 90-91, mode: host}"), ports(each));

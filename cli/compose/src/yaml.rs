@@ -33,8 +33,8 @@ pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> 
         // Text that was copied from a web page.
         match text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}')) {
             Some(index) => {
-                let words = "yaml: the line is indented with no-break spaces (U+00A0): replace them by spaces";
-                Error::at(&Place { file: Arc::clone(file), line: index + 1 }, words)
+                let message = "yaml: the line is indented with no-break spaces (U+00A0): replace them by spaces";
+                Error::at(&Place { file: Arc::clone(file), line: index + 1 }, message)
             }
             None => error,
         }
@@ -56,7 +56,7 @@ fn repair_syntax(text: &str, problem: &str, line: usize, column: usize) -> Optio
 /// require it.
 fn repair_indentation(text: &str) -> String {
     let mut text = text.to_owned();
-    // To the parser a carriage return alone ends a line, too: its numbers would be those of other lines.
+    // The parser also treats a lone carriage return as a line break, so its line numbers would not match ours.
     if text.split('\r').skip(1).any(|rest| !rest.starts_with('\n')) {
         return text;
     }
@@ -70,7 +70,7 @@ fn repair_indentation(text: &str) -> String {
             continue;
         }
         let lines = text.split_inclusive('\n');
-        let lacking = match error.info() {
+        let underindented = match error.info() {
             "invalid indentation" | "invalid indentation in flow construct" => line..=line,
             "invalid indentation in quoted scalar" => {
                 let rest = lines.clone().skip(line).flat_map(str::chars).skip(column);
@@ -79,7 +79,7 @@ fn repair_indentation(text: &str) -> String {
             }
             _ => break,
         };
-        let indent = |index: usize| if lacking.contains(&index) { INDENT } else { "" };
+        let indent = |index: usize| if underindented.contains(&index) { INDENT } else { "" };
         let longer: String = lines.enumerate().flat_map(|(index, line)| [indent(index), line]).collect();
         if longer.len() == text.len() {
             break;
@@ -130,8 +130,8 @@ impl<'a> YamlReader<'a> {
         match self.parser.next_event() {
             Some(Ok((event, span))) => Ok((event, self.position_of_span(span))),
             Some(Err(error)) => {
-                let place = Place { file: Arc::clone(self.file), line: error.marker().line() };
-                Err(Error::at(&place, format!("yaml: {}", error.info())))
+                let position = Place { file: Arc::clone(self.file), line: error.marker().line() };
+                Err(Error::at(&position, format!("yaml: {}", error.info())))
             }
             None => Ok((Event::StreamEnd, Place { file: Arc::clone(self.file), line: 0 })),
         }
@@ -142,20 +142,20 @@ impl<'a> YamlReader<'a> {
     }
 
     fn read_node(&mut self, depth: usize) -> Result<Node> {
-        let (event, place) = self.next_event()?;
-        self.node_from_event(event, place, depth)
+        let (event, position) = self.next_event()?;
+        self.node_from_event(event, position, depth)
     }
 
-    fn node_from_event(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node> {
+    fn node_from_event(&mut self, event: Event<'a>, position: Place, depth: usize) -> Result<Node> {
         let bytes = match &event {
-            Event::Scalar(text, ..) => {
-                text::reject_undecodable_text(text).map(|()| text.len()).map_err(|words| Error::at(&place, words))?
-            }
+            Event::Scalar(text, ..) => text::reject_undecodable_text(text)
+                .map(|()| text.len())
+                .map_err(|message| Error::at(&position, message))?,
             _ => 0,
         };
-        self.count_against_size_limits(TreeSize { values: 1, bytes, depth }, &place)?;
+        self.count_against_size_limits(TreeSize { values: 1, bytes, depth }, &position)?;
         let (anchor, tag, value) = match event {
-            Event::Alias(anchor) => return self.resolve_alias(anchor, depth, &place),
+            Event::Alias(anchor) => return self.resolve_alias(anchor, depth, &position),
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = tag.as_deref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
                 let is_null = style == ScalarStyle::Plain && !is_text && is_null_literal(&text);
@@ -164,29 +164,29 @@ impl<'a> YamlReader<'a> {
             }
             Event::SequenceStart(anchor, tag) => (anchor, tag, Value::List(self.read_list(depth + 1)?)),
             Event::MappingStart(anchor, tag) => (anchor, tag, Value::Map(self.read_map(depth + 1)?)),
-            _ => return Err(Error::at(&place, "yaml: a value is missing")),
+            _ => return Err(Error::at(&position, "yaml: a value is missing")),
         };
-        let node = Node { mark: merge_mark_of_tag(tag.as_deref()), ..Node::new(&place, value) };
+        let node = Node { mark: merge_mark_of_tag(tag.as_deref()), ..Node::new(&position, value) };
         if anchor > 0 {
             self.anchors.insert(anchor, node.clone());
         }
         Ok(node)
     }
 
-    fn resolve_alias(&mut self, anchor: usize, depth: usize, place: &Place) -> Result<Node> {
+    fn resolve_alias(&mut self, anchor: usize, depth: usize, position: &Place) -> Result<Node> {
         let Some(extent) = self.anchors.get(&anchor).map(Node::tree_size) else {
-            return Err(Error::at(place, "yaml: an alias refers to a node that contains it"));
+            return Err(Error::at(position, "yaml: an alias refers to a node that contains it"));
         };
-        self.count_against_size_limits(TreeSize { depth: depth + extent.depth, ..extent }, place)?;
+        self.count_against_size_limits(TreeSize { depth: depth + extent.depth, ..extent }, position)?;
         Ok(self.anchors.get(&anchor).cloned().unwrap_or_default())
     }
 
     /// Counts more values against the depth and size limits.
-    fn count_against_size_limits(&mut self, more: TreeSize, place: &Place) -> Result<()> {
-        if more.depth > DEPTH_MAX {
-            return Err(Error::at(place, format!("values are nested more than {DEPTH_MAX} deep")));
+    fn count_against_size_limits(&mut self, added: TreeSize, position: &Place) -> Result<()> {
+        if added.depth > DEPTH_MAX {
+            return Err(Error::at(position, format!("values are nested more than {DEPTH_MAX} deep")));
         }
-        self.size.add_within_limits(more, place)
+        self.size.add_within_limits(added, position)
     }
 
     fn read_list(&mut self, depth: usize) -> Result<Vec<Node>> {
@@ -194,7 +194,7 @@ impl<'a> YamlReader<'a> {
         loop {
             match self.next_event()? {
                 (Event::SequenceEnd, _) => return Ok(list),
-                (event, place) => list.push(self.node_from_event(event, place, depth)?),
+                (event, position) => list.push(self.node_from_event(event, position, depth)?),
             }
         }
     }
@@ -203,13 +203,13 @@ impl<'a> YamlReader<'a> {
         let (mut map, mut inherited, mut lines) = (Map::default(), Vec::new(), BTreeMap::new());
         let mapping_id = self.size.values;
         loop {
-            let (key, place) = match self.next_event()? {
+            let (key, position) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
                 // As text, also where a value would be null.
-                (Event::Scalar(key, _, 0, _), place) if is_null_literal(&key) => (key.into_owned(), place),
-                (event, place) => match self.node_from_event(event, place.clone(), depth)?.value {
-                    Value::Text(key) => (key, place),
-                    _ => return Err(Error::at(&place, "yaml: a key must be text, not a list or a mapping")),
+                (Event::Scalar(key, _, 0, _), position) if is_null_literal(&key) => (key.into_owned(), position),
+                (event, position) => match self.node_from_event(event, position.clone(), depth)?.value {
+                    Value::Text(key) => (key, position),
+                    _ => return Err(Error::at(&position, "yaml: a key must be text, not a list or a mapping")),
                 },
             };
             let value = self.read_node(depth)?;
@@ -217,11 +217,11 @@ impl<'a> YamlReader<'a> {
                 inherited.push(value);
                 continue;
             }
-            if let Some(line) = lines.insert(key.clone(), place.line) {
-                let words = format!("mapping key {key:?} already defined at line {line}");
-                return Err(Error::at(&place, words));
+            if let Some(line) = lines.insert(key.clone(), position.line) {
+                let message = format!("mapping key {key:?} already defined at line {line}");
+                return Err(Error::at(&position, message));
             }
-            map.0.push(Entry { key, place, value, mapping_id });
+            map.0.push(Entry { key, position, value, mapping_id });
         }
         inherited.into_iter().try_for_each(|value| apply_merge_key(&mut map, value))?;
         Ok(map)
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn indenting_is_bounded() {
+    fn yaml_indentation_repair_is_bounded() {
         let indents = |comment: &str| {
             let text = format!("a:\n  b: \"x\ny\"\n  c: \"x\ny\"\n#{comment}\n");
             (repair_indentation(&text).len() - text.len()) / INDENT.len()

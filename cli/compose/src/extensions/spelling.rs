@@ -78,8 +78,8 @@ fn normalize_key(map: &mut Map, key: &str) -> Result<()> {
     let Some(first) = spellings.next() else { return Ok(()) };
     if let Some(second) = spellings.find(|entry| entry.mapping_id == first.mapping_id) {
         let message =
-            format!("'{}' is the same key as '{}' at line {}: remove one", second.key, first.key, first.place.line);
-        return Err(Error::at(&second.place, message));
+            format!("'{}' is the same key as '{}' at line {}: remove one", second.key, first.key, first.position.line);
+        return Err(Error::at(&second.position, message));
     }
     // Any other spelling was inherited through `<<`, which appends entries in the order of their precedence.
     let winner = first.key.clone();

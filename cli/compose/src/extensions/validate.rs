@@ -12,12 +12,12 @@ const MISPLACED: &str = "x-skep is not allowed here: move it directly below a se
 
 /// Checks the keys of a mapping that is read as the struct `name`, which has these `fields`.
 pub(crate) fn validate_keys(name: &str, fields: &[&str], entries: &[Entry]) -> Result<()> {
-    for Entry { key, place, .. } in entries.iter().filter(|entry| !fields.contains(&entry.key.as_str())) {
+    for Entry { key, position, .. } in entries.iter().filter(|entry| !fields.contains(&entry.key.as_str())) {
         if name == KEY {
-            return Err(Error::at(place, format!("unknown key '{key}': {}", suggest(key, fields))));
+            return Err(Error::at(position, format!("unknown key '{key}': {}", suggest(key, fields))));
         }
         if key == KEY {
-            return Err(Error::at(place, MISPLACED));
+            return Err(Error::at(position, MISPLACED));
         }
     }
     Ok(())
@@ -78,7 +78,7 @@ fn validate_at_path(node: &Node, path: &str, rule: &Rule) -> Result<()> {
     let (key, rest) = path.split_once('.').unwrap_or((path, ""));
     match &node.value {
         Value::List(items) => items.iter().try_for_each(|item| validate_at_path(item, path, rule)),
-        _ if path.is_empty() => rule.violation(node).map_or(Ok(()), |reason| Err(Error::at(&node.place, reason))),
+        _ if path.is_empty() => rule.violation(node).map_or(Ok(()), |reason| Err(Error::at(&node.position, reason))),
         Value::Map(map) => map.0.iter().filter(|entry| key == "*" || key == entry.key).try_for_each(|entry| {
             validate_at_path(&entry.value, rest, rule).map_err(|error| error.prepend_path_key(&entry.key))
         }),
@@ -94,8 +94,8 @@ impl Rule {
                 let key = ["uid", "gid", "mode"].into_iter().find(|key| node.get(key).is_some())?;
                 Some(format!("{key} applies to files: remove it, or `type: env`"))
             }
-            (Self::OneOf(words), Some(text)) if !words.contains(&text) => {
-                Some(format!("invalid value {text:?}: {}", suggest(text, words)))
+            (Self::OneOf(choices), Some(text)) if !choices.contains(&text) => {
+                Some(format!("invalid value {text:?}: {}", suggest(text, choices)))
             }
             (Self::Between(least, most), Some(text))
                 if !text.trim().parse::<u32>().is_ok_and(|number| (*least..=*most).contains(&number)) =>

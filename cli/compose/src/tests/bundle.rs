@@ -27,7 +27,7 @@ fn unpack(text: &str) -> crate::Result<Loaded> {
 }
 
 #[test]
-fn an_included_file_resolves_names_with_its_own_variables() {
+fn included_compose_file_resolves_secrets_and_env_from_its_variables() {
     let project = loaded(&FILES, |_| {}).unwrap().project;
     for (kind, blobs) in [("secrets", &project.secrets), ("configs", &project.configs)] {
         assert_eq!(project.secret_or_config_source(kind, "x", &blobs["x"]), Ok(Source::Text("inner".to_owned())));

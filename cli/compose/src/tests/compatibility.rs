@@ -75,16 +75,17 @@ fn forms_that_compose_accepts_are_accepted() {
 
 #[test]
 fn an_included_service_can_be_changed_and_extended() {
-    let own = "include: [a.yaml]\nservices: {db: {user: me}, web: {extends: log}}";
-    let project = with(&[("/p/compose.yaml", own), ("/p/a.yaml", "services: {db: {image: db}, log: {image: log}}")])
-        .unwrap()
-        .project;
+    let main_file = "include: [a.yaml]\nservices: {db: {user: me}, web: {extends: log}}";
+    let project =
+        with(&[("/p/compose.yaml", main_file), ("/p/a.yaml", "services: {db: {image: db}, log: {image: log}}")])
+            .unwrap()
+            .project;
     let (db, web) = (&project.services["db"], &project.services["web"]);
     assert_eq!([&db.image, &db.user, &web.image].map(Option::as_deref), [Some("db"), Some("me"), Some("log")]);
 }
 
 #[test]
-fn errors_say_what_was_meant() {
+fn compose_errors_suggest_corrections() {
     for (text, expected) in [
         (web("enviroment: {}"), "did you mean 'environment'?"),
         ("web: {image: a}".to_owned(), "belongs below `services:`"),

@@ -209,7 +209,7 @@ fn the_schema_and_the_parser_agree() {
         let Some(properties) = definition["properties"].as_object() else { continue };
         choices.push(Vec::from_iter(properties.keys().cloned()).join(", "));
         let enums = properties.values().filter_map(|property| property["anyOf"][0]["enum"].as_array());
-        choices.extend(enums.map(|words| Vec::from_iter(words.iter().filter_map(Value::as_str)).join(", ")));
+        choices.extend(enums.map(|variants| Vec::from_iter(variants.iter().filter_map(Value::as_str)).join(", ")));
     }
     let service = &root["properties"]["services"]["additionalProperties"];
     let entry = |list: &str| &service["properties"][list]["items"];
