@@ -55,7 +55,7 @@ static VENDORED: &[Asset] = assets! {
 };
 
 fn find_asset(path: &str) -> Option<&'static Asset> {
-    ASSETS.iter().chain(VENDORED).find(|(there, ..)| *there == path)
+    ASSETS.iter().chain(VENDORED).find(|(asset_path, ..)| *asset_path == path)
 }
 
 /// Whether a static file exists at this URL path.
@@ -77,13 +77,13 @@ pub(crate) async fn serve_asset(address: Uri) -> Response {
 mod tests {
     use super::*;
 
-    /// What a page names in quotes and has to load.
+    /// The quoted asset names that follow `before` in a page.
     fn named<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
         text.split(before).skip(1).filter_map(|rest| rest.split('"').next()).collect()
     }
 
     #[test]
-    fn everything_that_the_page_loads_is_there_and_small() {
+    fn dashboard_assets_are_self_contained_and_small() {
         let text = |content: &'static [u8]| std::str::from_utf8(content).unwrap_or_default();
         let mut loaded = 0;
         for (path, _, content) in ASSETS {
@@ -94,8 +94,8 @@ mod tests {
                 }
             }
             let is_elsewhere = |address: &&str| !address.starts_with("www.w3.org/");
-            let elsewhere: Vec<&str> = text(content).split("://").skip(1).filter(is_elsewhere).collect();
-            assert!(elsewhere.iter().all(|rest| rest.starts_with(['$', '"', '`'])), "{path} names another place");
+            let external_urls: Vec<&str> = text(content).split("://").skip(1).filter(is_elsewhere).collect();
+            assert!(external_urls.iter().all(|rest| rest.starts_with(['$', '"', '`'])), "{path} names another place");
         }
         assert!(loaded > ASSETS.len());
         assert!(ASSETS.iter().map(|(.., content)| content.len()).sum::<usize>() < 400 << 10);

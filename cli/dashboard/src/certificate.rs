@@ -27,7 +27,7 @@ pub enum CertificateError {
         #[source]
         source: std::io::Error,
     },
-    /// None can be made for these names.
+    /// A certificate cannot be generated for these names.
     #[error("cannot generate a TLS certificate for {0}")]
     Make(String, #[source] rcgen::Error),
 }
@@ -36,7 +36,7 @@ impl Certificate {
     /// Loads a user-supplied certificate and key from PEM files.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The certificate or key file cannot be read.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
         let read =
             |path: &Path| fs::read(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source });
@@ -51,14 +51,15 @@ impl Certificate {
     /// # Errors
     /// The names are not valid in a certificate.
     pub fn self_signed(names: Vec<String>) -> Result<Self, CertificateError> {
-        let said = names.join(", ");
-        let made = rcgen::generate_simple_self_signed(names).map_err(|source| CertificateError::Make(said, source))?;
-        let digits = digest(&SHA256, made.cert.der());
+        let name_list = names.join(", ");
+        let generated =
+            rcgen::generate_simple_self_signed(names).map_err(|source| CertificateError::Make(name_list, source))?;
+        let digits = digest(&SHA256, generated.cert.der());
         let digits: Vec<String> = digits.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
         let identity = Identity {
             origin: "the dashboard's own certificate".into(),
-            certificate: made.cert.pem().into_bytes(),
-            key: made.signing_key.serialize_pem().into_bytes(),
+            certificate: generated.cert.pem().into_bytes(),
+            key: generated.signing_key.serialize_pem().into_bytes(),
         };
         Ok(Self { identity, fingerprint: Some(digits.join(":")) })
     }
@@ -70,12 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_vouches_for_itself_has_a_fingerprint_to_be_compared() {
-        let made = Certificate::self_signed(vec!["node1".to_owned(), "10.0.0.1".to_owned()]).unwrap();
-        let fingerprint = made.fingerprint.unwrap();
+    fn self_signed_dashboard_certificate_has_fingerprint() {
+        let generated = Certificate::self_signed(vec!["node1".to_owned(), "10.0.0.1".to_owned()]).unwrap();
+        let fingerprint = generated.fingerprint.unwrap();
         assert_eq!((fingerprint.len(), fingerprint.split(':').count()), (95, 32));
-        assert!(made.identity.certificate.starts_with(b"-----BEGIN CERTIFICATE-----"));
-        assert!(!format!("{:?}", made.identity).contains("KEY"));
+        assert!(generated.identity.certificate.starts_with(b"-----BEGIN CERTIFICATE-----"));
+        assert!(!format!("{:?}", generated.identity).contains("KEY"));
         let missing = Certificate::read(Path::new("/nowhere/cert.pem"), Path::new("/nowhere/key.pem")).unwrap_err();
         assert_eq!(missing.to_string(), "cannot read /nowhere/cert.pem");
     }

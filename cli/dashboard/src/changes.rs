@@ -47,9 +47,9 @@ struct ScaleRequest {
 async fn scale_service(
     State(served): State<AppState>,
     Path(id): Path<String>,
-    Json(asked): Json<ScaleRequest>,
+    Json(request): Json<ScaleRequest>,
 ) -> Result<()> {
-    run_service_edit(served.engine, async move |swarm| swarm.scale_service(&id, asked.replicas).await.map(drop)).await
+    run_service_edit(served.engine, async move |swarm| swarm.scale_service(&id, request.replicas).await.map(drop)).await
 }
 
 async fn restart_service(State(served): State<AppState>, Path(id): Path<String>) -> Result<()> {
@@ -78,9 +78,9 @@ struct StepRequest {
 async fn apply_service_update_step(
     State(served): State<AppState>,
     Path(id): Path<String>,
-    Json(asked): Json<StepRequest>,
+    Json(request): Json<StepRequest>,
 ) -> Result<Json<Value>> {
-    let changed = served.engine.swarm().await?.step_service(&id, asked.step).await?;
+    let changed = served.engine.swarm().await?.step_service(&id, request.step).await?;
     Ok(Json(json!({ "warnings": changed.warnings })))
 }
 
@@ -92,9 +92,9 @@ struct AvailabilityRequest {
 async fn set_node_availability(
     State(served): State<AppState>,
     Path(id): Path<String>,
-    Json(asked): Json<AvailabilityRequest>,
+    Json(request): Json<AvailabilityRequest>,
 ) -> Result<()> {
-    let change = NodeChange { availability: Some(asked.availability), ..NodeChange::default() };
+    let change = NodeChange { availability: Some(request.availability), ..NodeChange::default() };
     change.check()?;
     Ok(served.engine.swarm().await?.change_node(&id, &change).await?)
 }

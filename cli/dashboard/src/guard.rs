@@ -5,8 +5,8 @@
 //! - If no token is required because the socket itself restricts access, `Host` must be a name that an attacker cannot
 //!   own: the loopback name of the host that tunnels to the socket.
 //! - A request from a page must come from the dashboard's own origin.
-//! - The page keeps the token, and sends it with each request. A cookie would go to every port of this host, so to whatever
-//!   the swarm's services publish there.
+//! - The page stores the token and sends it with each request. A cookie would be sent to every port of this host, including those that
+//!   swarm services publish.
 
 use std::fmt;
 use std::hint::black_box;
@@ -47,9 +47,13 @@ impl Token {
     }
 
     /// Compares in constant time.
-    fn matches_constant_time(&self, given: &str) -> bool {
-        let differing = self.0.bytes().zip(given.bytes()).fold(0, |seen, (own, other)| black_box(seen | (own ^ other)));
-        self.0.len() == given.len() && differing == 0
+    fn matches_constant_time(&self, candidate: &str) -> bool {
+        let differing = self
+            .0
+            .bytes()
+            .zip(candidate.bytes())
+            .fold(0, |diff, (expected, other)| black_box(diff | (expected ^ other)));
+        self.0.len() == candidate.len() && differing == 0
     }
 }
 
@@ -70,7 +74,7 @@ enum AccessDecision {
     Strange(&'static str),
 }
 
-/// The rules for one socket.
+/// The access rules for one socket.
 pub(crate) struct Guard {
     token: Option<Token>,
 }
@@ -84,7 +88,7 @@ impl Guard {
         let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
         let host = text(header::HOST).unwrap_or_default();
         if let Some(origin) = text(header::ORIGIN)
-            && !origin.split_once("://").is_some_and(|(_, place)| place.eq_ignore_ascii_case(host))
+            && !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
         {
             return AccessDecision::Strange("cross-origin requests are not allowed");
         }
@@ -97,12 +101,12 @@ impl Guard {
                 ),
             };
         };
-        let borne = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
+        let bearer = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
         // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
-        let said = address.query().into_iter().flat_map(|query| query.split('&'));
-        let mut shown = borne.into_iter().chain(said.filter_map(|said| said.strip_prefix("token=")));
+        let params = address.query().into_iter().flat_map(|query| query.split('&'));
+        let mut candidates = bearer.into_iter().chain(params.filter_map(|params| params.strip_prefix("token=")));
         // The static files reveal nothing about the swarm.
-        match shown.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(address.path()) {
+        match candidates.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(address.path()) {
             true => AccessDecision::Welcome,
             false => AccessDecision::Unknown,
         }
@@ -113,12 +117,12 @@ impl Guard {
 fn is_loopback_host(host: &str) -> bool {
     let port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     let name = port.map_or(host, |(name, _)| name);
-    ["localhost", "127.0.0.1", "[::1]"].iter().any(|own| name.eq_ignore_ascii_case(own))
+    ["localhost", "127.0.0.1", "[::1]"].iter().any(|loopback| name.eq_ignore_ascii_case(loopback))
 }
 
 /// Middleware that passes a request on or rejects it, and adds the security headers.
 pub(crate) async fn enforce_access_control(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let mut answer = match guard.authorize_request(request.uri(), request.headers()) {
+    let mut response = match guard.authorize_request(request.uri(), request.headers()) {
         AccessDecision::Welcome => next.run(request).await,
         AccessDecision::Unknown => (StatusCode::UNAUTHORIZED, MISSING_TOKEN_MESSAGE).into_response(),
         AccessDecision::Strange(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
@@ -130,9 +134,9 @@ pub(crate) async fn enforce_access_control(State(guard): State<Arc<Guard>>, requ
         // Revealed variables must not reach the browser's disk.
         (header::CACHE_CONTROL, "no-store"),
     ] {
-        answer.headers_mut().insert(name, HeaderValue::from_static(value));
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
-    answer
+    response
 }
 
 #[cfg(test)]
@@ -150,55 +154,55 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_told_of_the_swarm_without_the_token() {
+    fn dashboard_requires_token_except_for_static_assets() {
         let guard = Guard::new(Some(Token("secret".to_owned())));
-        let place = (header::HOST, "node1:8443");
-        let asked = |address| judged(&guard, address, std::slice::from_ref(&place));
-        for known in ["/feed?token=secret", "/tasks/a/shell?rows=24&token=secret", "/", "/main.js"] {
-            assert_eq!(asked(known), AccessDecision::Welcome, "{known}");
+        let host = (header::HOST, "node1:8443");
+        let decide = |address| judged(&guard, address, std::slice::from_ref(&host));
+        for allowed in ["/feed?token=secret", "/tasks/a/shell?rows=24&token=secret", "/", "/main.js"] {
+            assert_eq!(decide(allowed), AccessDecision::Welcome, "{allowed}");
         }
         for wrong in ["secreT", "secre", "secret1", ""] {
             let address = format!("/feed?token={wrong}").parse().unwrap();
             assert_eq!(guard.authorize_request(&address, &HeaderMap::new()), AccessDecision::Unknown, "{wrong}");
         }
         for unknown in ["/feed", "/feed?other=secret", "/nothing", "/main.js/"] {
-            assert_eq!(asked(unknown), AccessDecision::Unknown, "{unknown}");
+            assert_eq!(decide(unknown), AccessDecision::Unknown, "{unknown}");
         }
         let bearer = |value| judged(&guard, "/feed", &[(header::AUTHORIZATION, value)]);
         assert_eq!(
             (bearer("Bearer secret"), bearer("Basic secret")),
             (AccessDecision::Welcome, AccessDecision::Unknown)
         );
-        // Other ports of this host see its cookies.
+        // Cookies are not accepted, because other ports of this host receive them too.
         assert_eq!(judged(&guard, "/feed", &[(header::COOKIE, "token=secret")]), AccessDecision::Unknown);
     }
 
     #[test]
-    fn pages_of_other_places_get_nothing() {
+    fn dashboard_rejects_cross_origin_requests() {
         let guard = Guard::new(Some(Token("secret".to_owned())));
-        let asked = |origin| {
+        let decide = |origin| {
             let bearer = (header::AUTHORIZATION, "Bearer secret");
             judged(&guard, "/shell", &[(header::HOST, "node1:8443"), (header::ORIGIN, origin), bearer])
         };
-        assert_eq!(asked("https://node1:8443"), AccessDecision::Welcome);
-        for strange in ["https://node1", "https://evil.example", "null", "https://node1:8443.evil.example"] {
-            assert!(is_strange(&asked(strange)), "{strange}");
+        assert_eq!(decide("https://node1:8443"), AccessDecision::Welcome);
+        for foreign in ["https://node1", "https://evil.example", "null", "https://node1:8443.evil.example"] {
+            assert!(is_strange(&decide(foreign)), "{foreign}");
         }
     }
 
     #[test]
-    fn without_a_token_the_place_has_to_be_called_by_a_name_that_only_it_has() {
+    fn dashboard_without_token_requires_loopback_host_header() {
         let guard = Guard::new(None);
-        for own in ["localhost", "localhost:8080", "LOCALHOST:1", "127.0.0.1:8080", "[::1]", "[::1]:8080"] {
-            assert_eq!(judged(&guard, "/", &[(header::HOST, own)]), AccessDecision::Welcome, "{own}");
+        for loopback in ["localhost", "localhost:8080", "LOCALHOST:1", "127.0.0.1:8080", "[::1]", "[::1]:8080"] {
+            assert_eq!(judged(&guard, "/", &[(header::HOST, loopback)]), AccessDecision::Welcome, "{loopback}");
         }
-        for strange in ["evil.example:8080", "localhost.evil.example", "", "10.0.0.1", "::1", "evil:localhost"] {
-            assert!(is_strange(&judged(&guard, "/", &[(header::HOST, strange)])), "{strange}");
+        for foreign in ["evil.example:8080", "localhost.evil.example", "", "10.0.0.1", "::1", "evil:localhost"] {
+            assert!(is_strange(&judged(&guard, "/", &[(header::HOST, foreign)])), "{foreign}");
         }
     }
 
     #[test]
-    fn tokens_are_long_and_fit_into_an_address() {
+    fn dashboard_tokens_are_random_url_safe_and_redacted() {
         let (one, other) = (Token::random(), Token::random());
         assert!(one != other && one.as_str().len() == 32);
         assert!(one.as_str().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));

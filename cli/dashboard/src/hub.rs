@@ -39,45 +39,45 @@ pub(crate) struct Hub {
     engine: Engine,
     snapshot: Mutex<Snapshot>,
     /// Sent under the snapshot's lock, so that a new subscriber misses nothing.
-    news: broadcast::Sender<Bytes>,
+    updates: broadcast::Sender<Bytes>,
     arrived: Notify,
 }
 
 impl Hub {
     pub(crate) fn new(engine: Engine, may_change: bool) -> Self {
-        let about = DashboardInfo { manager: hostname(), version: VERSION, may_change };
-        let (news, _) = broadcast::channel(BROADCAST_CAPACITY);
-        Self { engine, snapshot: Mutex::new(Snapshot::new(about)), news, arrived: Notify::new() }
+        let info = DashboardInfo { manager: hostname(), version: VERSION, may_change };
+        let (updates, _) = broadcast::channel(BROADCAST_CAPACITY);
+        Self { engine, snapshot: Mutex::new(Snapshot::new(info)), updates, arrived: Notify::new() }
     }
 
     /// The event stream for one page. Dropping it unsubscribes.
     pub(crate) fn subscribe_to_updates(
         self: Arc<Self>,
     ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
-        let (first, news) = {
+        let (first, receiver) = {
             let snapshot = self.lock_snapshot();
-            (snapshot.encode_full_update(), self.news.subscribe())
+            (snapshot.encode_full_update(), self.updates.subscribe())
         };
         self.arrived.notify_one();
-        stream::unfold((self, first, news), async |(hub, first, mut news)| {
+        stream::unfold((self, first, receiver), async |(hub, first, mut receiver)| {
             let message = match first {
                 Some(first) => first,
-                None => hub.receive_next_update(&mut news).await?,
+                None => hub.receive_next_update(&mut receiver).await?,
             };
-            Some((Ok(message), (hub, None, news)))
+            Some((Ok(message), (hub, None, receiver)))
         })
     }
 
-    async fn receive_next_update(&self, news: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
+    async fn receive_next_update(&self, receiver: &mut broadcast::Receiver<Bytes>) -> Option<Bytes> {
         loop {
-            match news.recv().await {
+            match receiver.recv().await {
                 Ok(message) => return Some(message),
                 Err(RecvError::Closed) => return None,
                 Err(RecvError::Lagged(_)) => {
                     let snapshot = self.lock_snapshot();
-                    *news = self.news.subscribe();
-                    if let Some(whole) = snapshot.encode_full_update() {
-                        return Some(whole);
+                    *receiver = self.updates.subscribe();
+                    if let Some(full_update) = snapshot.encode_full_update() {
+                        return Some(full_update);
                     }
                 }
             }
@@ -87,7 +87,7 @@ impl Hub {
     /// Watches the swarm while any page is open. Never returns.
     pub(crate) async fn watch_while_pages_open(&self) {
         loop {
-            while self.news.receiver_count() == 0 {
+            while self.updates.receiver_count() == 0 {
                 self.arrived.notified().await;
             }
             // Cancel safe: the snapshot is discarded.
@@ -100,8 +100,8 @@ impl Hub {
 
     /// Returns once no page has been open for a while.
     async fn wait_until_pages_closed(&self) {
-        while self.news.receiver_count() > 0 {
-            self.news.closed().await;
+        while self.updates.receiver_count() > 0 {
+            self.updates.closed().await;
             sleep(LINGER).await;
         }
     }
@@ -114,7 +114,7 @@ impl Hub {
                 // A page that opens now must not get the old snapshot as current.
                 self.lock_snapshot().reset();
                 // There may be no subscribers.
-                self.news.send(encode_sse_event("trouble", &json!({ "message": reason }))).ok();
+                self.updates.send(encode_sse_event("trouble", &json!({ "message": reason }))).ok();
             }
             sleep(RETRY_DELAY).await;
         }
@@ -125,8 +125,8 @@ impl Hub {
         let mut updates = self.open_watch_streams().await?;
         // Past events are sent again, too.
         self.lock_snapshot().reset();
-        while let Some(news) = updates.next().await {
-            self.lock_snapshot().apply_swarm_update(news?);
+        while let Some(update) = updates.next().await {
+            self.lock_snapshot().apply_swarm_update(update?);
             // Send the first snapshot without delay.
             let due = if self.lock_snapshot().needs_full_broadcast() {
                 Instant::now()
@@ -134,12 +134,12 @@ impl Hub {
                 Instant::now() + BATCH_INTERVAL
             };
             // Cancel safe: an update is either received whole or stays in the stream.
-            while let Ok(Some(news)) = timeout_at(due, updates.next()).await {
-                self.lock_snapshot().apply_swarm_update(news?);
+            while let Ok(Some(update)) = timeout_at(due, updates.next()).await {
+                self.lock_snapshot().apply_swarm_update(update?);
             }
             let mut snapshot = self.lock_snapshot();
-            if let Some(news) = snapshot.pending_changes() {
-                self.news.send(news).ok();
+            if let Some(update) = snapshot.pending_changes() {
+                self.updates.send(update).ok();
             }
         }
         Ok(())
@@ -148,7 +148,7 @@ impl Hub {
     /// The merged streams of objects, usage, volume operations and events from the managers.
     async fn open_watch_streams(&self) -> Result<BoxStream<'static, Result<SwarmUpdate>>> {
         let swarm = self.engine.swarm().await?;
-        // The others may go on without it.
+        // Fail when the object watch ends, because the other streams may continue without it.
         let lost = Error::new(ErrorKind::Unavailable, "the swarm managers closed the watch connection");
         let objects = swarm.overview().await?.map_ok(SwarmUpdate::Objects).chain(stream::once(ready(Err(lost))));
         let services = swarm.watch_usage(UsageOf::Services, &[]).await?.map_ok(SwarmUpdate::Usage);
@@ -157,7 +157,7 @@ impl Hub {
         let since = Timestamp::now().checked_sub(EVENT_HISTORY).ok();
         let request = ReadEvents { since, ..ReadEvents::default() };
         let events = stream::once(async move { swarm.all_events(request).await }).try_flatten();
-        let events = events.map_ok(|happened| SwarmUpdate::Event(to_event_message(happened)));
+        let events = events.map_ok(|event| SwarmUpdate::Event(to_event_message(event)));
         Ok(stream::select_all([objects.boxed(), services.boxed(), nodes.boxed(), operations.boxed(), events.boxed()])
             .boxed())
     }
@@ -168,8 +168,8 @@ impl Hub {
 }
 
 /// Converts a notice to an event, so that it is listed among them.
-fn to_event_message(happened: Happened) -> Message {
-    match happened {
+fn to_event_message(swarm_event: Happened) -> Message {
+    match swarm_event {
         Happened::Event(event) => event,
         Happened::Notice(action) => {
             let now = Timestamp::now();

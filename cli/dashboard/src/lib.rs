@@ -57,7 +57,7 @@ use self::hub::Hub;
 pub struct Dashboard {
     /// The engine of a manager node.
     pub engine: Engine,
-    /// Pages may change the swarm, and run programs in its containers.
+    /// Whether pages may change the swarm and run commands in its containers.
     pub may_change: bool,
     /// The token that clients must send; `None` if the socket itself restricts access.
     pub token: Option<Token>,
@@ -143,7 +143,7 @@ where
 
 /// Encodes one server-sent event.
 fn encode_sse_event(name: &str, data: &impl Serialize) -> Bytes {
-    // JSON has no line breaks of its own.
+    // Compact JSON contains no line breaks, so it fits in one `data:` line.
     let data = serde_json::to_string(data).unwrap_or_default();
     format!("event: {name}\ndata: {data}\n\n").into()
 }

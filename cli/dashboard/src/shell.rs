@@ -18,7 +18,7 @@ use skep_runtime::{ExecOptions, Input, Output};
 
 use crate::AppState;
 
-/// The best shell that the image has.
+/// Runs `bash` if the image has it, otherwise `sh`.
 const SHELL: [&str; 3] = ["sh", "-c", "if command -v bash >/dev/null 2>&1; then exec bash; fi; exec sh"];
 
 /// The size of a page's terminal.
@@ -35,27 +35,27 @@ pub(crate) async fn open_task_shell(
     upgrade: WebSocketUpgrade,
 ) -> Response {
     upgrade.on_upgrade(move |socket| async move {
-        let talk = serve_shell_websocket(socket, served.engine, task, window);
-        served.stopping.run_until_cancelled(talk).await;
+        let session = serve_shell_websocket(socket, served.engine, task, window);
+        served.stopping.run_until_cancelled(session).await;
     })
 }
 
 /// Browsers hide a failed websocket handshake's response from the page, so errors are sent over the websocket instead.
 async fn serve_shell_websocket(socket: WebSocket, engine: Engine, task: String, window: WindowSize) {
-    let (mut shown, typed) = socket.split();
-    let said = match run_shell_session(&mut shown, typed, &engine, &task, window).await {
+    let (mut sink, incoming) = socket.split();
+    let outcome = match run_shell_session(&mut sink, incoming, &engine, &task, window).await {
         Ok(Some(code)) => json!({ "ended": code }),
         Ok(None) => return,
         Err(error) => json!({ "failed": chain_of(&error) }),
     };
-    shown.send(Message::Text(said.to_string().into())).await.ok();
-    shown.close().await.ok();
+    sink.send(Message::Text(outcome.to_string().into())).await.ok();
+    sink.close().await.ok();
 }
 
 /// Returns the shell's exit code, or `None` if the page disconnected, which hangs up the shell.
 async fn run_shell_session(
-    shown: &mut SplitSink<WebSocket, Message>,
-    typed: SplitStream<WebSocket>,
+    sink: &mut SplitSink<WebSocket, Message>,
+    incoming: SplitStream<WebSocket>,
     engine: &Engine,
     task: &str,
     window: WindowSize,
@@ -77,7 +77,7 @@ async fn run_shell_session(
                 Output::Stdout(piece) | Output::Stderr(piece) => piece,
                 Output::Ended(code) => return Ok(Some(code)),
             };
-            if shown.send(Message::Binary(piece.into())).await.is_err() {
+            if sink.send(Message::Binary(piece.into())).await.is_err() {
                 break;
             }
         }
@@ -91,17 +91,17 @@ async fn run_shell_session(
     // Cancel safe: once one branch ends, the others are not needed.
     tokio::select! {
         ended = showing => ended,
-        () = forward_terminal_input(typed, &input) => Ok(None),
+        () = forward_terminal_input(incoming, &input) => Ok(None),
         () = carried => Ok(None),
     }
 }
 
 /// Forwards input and resizes from the page until it disconnects.
-async fn forward_terminal_input(mut typed: SplitStream<WebSocket>, input: &SessionInput) {
-    while let Some(Ok(message)) = typed.next().await {
+async fn forward_terminal_input(mut incoming: SplitStream<WebSocket>, input: &SessionInput) {
+    while let Some(Ok(message)) = incoming.next().await {
         let passed = match message {
             Message::Binary(bytes) => input.send(Input::Stdin(&bytes)).await,
-            Message::Text(said) => match serde_json::from_str(&said) {
+            Message::Text(text) => match serde_json::from_str(&text) {
                 Ok(WindowSize { rows, columns }) => input.send(Input::Window { rows, columns }).await,
                 Err(_) => return,
             },

@@ -91,8 +91,8 @@ impl<T: Line> Table<T> {
 
     fn replace_rows(&mut self, lines: Vec<T>) {
         let ids: BTreeSet<&str> = lines.iter().map(Line::id).collect();
-        let gone: Vec<String> = self.lines.keys().filter(|id| !ids.contains(id.as_str())).cloned().collect();
-        gone.iter().for_each(|id| self.remove_row(id));
+        let removed: Vec<String> = self.lines.keys().filter(|id| !ids.contains(id.as_str())).cloned().collect();
+        removed.iter().for_each(|id| self.remove_row(id));
         self.upsert_rows(lines);
     }
 
@@ -100,11 +100,11 @@ impl<T: Line> Table<T> {
         self.lines.values().collect()
     }
 
-    /// The changed rows. The IDs of removed rows are appended to `gone`.
-    fn pending_changes(&self, gone: &mut Vec<String>) -> Vec<&T> {
-        let (there, missing): (Vec<&String>, _) = self.untold.iter().partition(|id| self.lines.contains_key(*id));
-        gone.extend(missing.into_iter().cloned());
-        there.into_iter().filter_map(|id| self.lines.get(id)).collect()
+    /// The changed rows. The IDs of removed rows are appended to `removed`.
+    fn pending_changes(&self, removed: &mut Vec<String>) -> Vec<&T> {
+        let (present, missing): (Vec<&String>, _) = self.untold.iter().partition(|id| self.lines.contains_key(*id));
+        removed.extend(missing.into_iter().cloned());
+        present.into_iter().filter_map(|id| self.lines.get(id)).collect()
     }
 }
 
@@ -146,7 +146,7 @@ pub(crate) struct DashboardInfo {
 /// The last known state of the swarm.
 #[derive(Default)]
 pub(crate) struct Snapshot {
-    about: DashboardInfo,
+    info: DashboardInfo,
     /// The full snapshot has not been broadcast since it arrived.
     is_new: bool,
     is_known: bool,
@@ -163,13 +163,13 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     /// Creates an empty snapshot.
-    pub(crate) fn new(about: DashboardInfo) -> Self {
-        Self { about, ..Self::default() }
+    pub(crate) fn new(info: DashboardInfo) -> Self {
+        Self { info, ..Self::default() }
     }
 
     /// Clears the snapshot.
     pub(crate) fn reset(&mut self) {
-        *self = Self::new(std::mem::take(&mut self.about));
+        *self = Self::new(std::mem::take(&mut self.info));
     }
 
     /// Whether the full snapshot has yet to be broadcast.
@@ -177,8 +177,8 @@ impl Snapshot {
         self.is_new
     }
 
-    pub(crate) fn apply_swarm_update(&mut self, news: SwarmUpdate) {
-        match news {
+    pub(crate) fn apply_swarm_update(&mut self, update: SwarmUpdate) {
+        match update {
             SwarmUpdate::Objects(overview) => self.apply_object_overview(overview),
             SwarmUpdate::Usage(usage) => self.loads.upsert_rows(usage.into_iter().map(Load::from)),
             SwarmUpdate::Operations(operations) => self.operations.replace_rows(operations),
@@ -216,19 +216,19 @@ impl Snapshot {
     /// The full snapshot, for a new page; `None` until the first one has arrived.
     pub(crate) fn encode_full_update(&self) -> Option<Bytes> {
         // The remaining events are in the next delta and would appear twice.
-        let events_told = self.events.len().saturating_sub(self.events_untold);
-        let told = PageUpdate {
-            about: Some(self.about.clone()),
+        let events_sent = self.events.len().saturating_sub(self.events_untold);
+        let update = PageUpdate {
+            about: Some(self.info.clone()),
             nodes: self.nodes.all_rows(),
             services: self.services.all_rows(),
             tasks: self.tasks.all_rows(),
             networks: self.networks.all_rows(),
             operations: self.operations.all_rows(),
             loads: self.loads.all_rows(),
-            events: self.events.iter().take(events_told).collect(),
+            events: self.events.iter().take(events_sent).collect(),
             gone: Vec::new(),
         };
-        self.is_known.then(|| encode_sse_event("all", &told))
+        self.is_known.then(|| encode_sse_event("all", &update))
     }
 
     /// Takes the update for pages that are current so far; `None` if nothing changed.
@@ -236,7 +236,7 @@ impl Snapshot {
         if !self.is_known {
             return None;
         }
-        let said = if self.is_new {
+        let encoded = if self.is_new {
             self.events_untold = 0;
             self.encode_full_update()
         } else {
@@ -250,24 +250,24 @@ impl Snapshot {
         self.networks.untold.clear();
         self.operations.untold.clear();
         self.loads.untold.clear();
-        said
+        encoded
     }
 
     fn encode_delta_update(&self) -> Option<Bytes> {
-        let mut gone = Vec::new();
-        let told = PageUpdate {
+        let mut removed = Vec::new();
+        let update = PageUpdate {
             about: None,
-            nodes: self.nodes.pending_changes(&mut gone),
-            services: self.services.pending_changes(&mut gone),
-            tasks: self.tasks.pending_changes(&mut gone),
-            networks: self.networks.pending_changes(&mut gone),
-            operations: self.operations.pending_changes(&mut gone),
+            nodes: self.nodes.pending_changes(&mut removed),
+            services: self.services.pending_changes(&mut removed),
+            tasks: self.tasks.pending_changes(&mut removed),
+            networks: self.networks.pending_changes(&mut removed),
+            operations: self.operations.pending_changes(&mut removed),
             // Loads are removed together with their service or node.
             loads: self.loads.pending_changes(&mut Vec::new()),
             events: self.events.iter().skip(self.events.len().saturating_sub(self.events_untold)).collect(),
-            gone,
+            gone: removed,
         };
-        (told != PageUpdate::default()).then(|| encode_sse_event("news", &told))
+        (update != PageUpdate::default()).then(|| encode_sse_event("news", &update))
     }
 }
 
@@ -278,54 +278,54 @@ mod tests {
 
     use super::*;
 
-    fn read(told: Option<Bytes>) -> (String, Value) {
-        let told = String::from_utf8(told.unwrap().to_vec()).unwrap();
-        let (name, said) = told.trim_end().split_once("\ndata: ").unwrap();
-        (name.trim_start_matches("event: ").to_owned(), serde_json::from_str(said).unwrap())
+    fn read(event: Option<Bytes>) -> (String, Value) {
+        let event = String::from_utf8(event.unwrap().to_vec()).unwrap();
+        let (name, data) = event.trim_end().split_once("\ndata: ").unwrap();
+        (name.trim_start_matches("event: ").to_owned(), serde_json::from_str(data).unwrap())
     }
 
     fn task(id: &str, state: &'static str) -> TaskLine {
         TaskLine { id: id.to_owned(), state, ..TaskLine::default() }
     }
 
-    fn ids(told: &Value) -> Vec<&str> {
-        told.as_array().into_iter().flatten().filter_map(|line| line["id"].as_str()).collect()
+    fn ids(rows: &Value) -> Vec<&str> {
+        rows.as_array().into_iter().flatten().filter_map(|line| line["id"].as_str()).collect()
     }
 
-    fn of_tasks(changes: bool, tasks: Vec<TaskLine>, gone: &[&str]) -> SwarmUpdate {
-        let gone = gone.iter().map(|id| (*id).to_owned()).collect();
-        SwarmUpdate::Objects(Overview { changes, tasks, gone, ..Overview::default() })
+    fn of_tasks(changes: bool, tasks: Vec<TaskLine>, removed: &[&str]) -> SwarmUpdate {
+        let removed = removed.iter().map(|id| (*id).to_owned()).collect();
+        SwarmUpdate::Objects(Overview { changes, tasks, gone: removed, ..Overview::default() })
     }
 
     #[test]
-    fn pages_are_told_everything_once_and_then_what_differs() {
-        let mut picture = Snapshot::new(DashboardInfo { may_change: true, ..DashboardInfo::default() });
-        picture.apply_swarm_update(SwarmUpdate::Event(Message::default()));
+    fn dashboard_sends_full_snapshot_then_deltas() {
+        let mut snapshot = Snapshot::new(DashboardInfo { may_change: true, ..DashboardInfo::default() });
+        snapshot.apply_swarm_update(SwarmUpdate::Event(Message::default()));
         assert!(
-            picture.encode_full_update().is_none() && picture.pending_changes().is_none(),
+            snapshot.encode_full_update().is_none() && snapshot.pending_changes().is_none(),
             "events alone are no swarm"
         );
-        picture.apply_swarm_update(of_tasks(false, vec![task("a", "running"), task("b", "running")], &[]));
-        assert!(picture.needs_full_broadcast());
-        let (name, said) = read(picture.pending_changes());
-        assert_eq!((&*name, ids(&said["tasks"]), &said["about"]["mayChange"]), ("all", vec!["a", "b"], &json!(true)));
-        assert_eq!(said["events"].as_array().unwrap().len(), 1);
-        assert!(picture.pending_changes().is_none());
-        // What changes in a way that nobody sees is no news; what changes twice is told once.
-        picture.apply_swarm_update(of_tasks(true, vec![task("a", "running")], &[]));
-        assert!(picture.pending_changes().is_none());
-        picture.apply_swarm_update(of_tasks(true, vec![task("a", "failed"), task("c", "new")], &["b"]));
-        picture.apply_swarm_update(of_tasks(true, vec![task("c", "running")], &["never there"]));
-        let (name, said) = read(picture.pending_changes());
-        assert_eq!((&*name, ids(&said["tasks"]), &said["gone"]), ("news", vec!["a", "c"], &json!(["b"])));
-        assert_eq!(said["tasks"][1]["state"], "running");
-        assert_eq!(read(picture.encode_full_update()).1["tasks"].as_array().unwrap().len(), 2);
-        picture.reset();
-        assert!(picture.encode_full_update().is_none());
+        snapshot.apply_swarm_update(of_tasks(false, vec![task("a", "running"), task("b", "running")], &[]));
+        assert!(snapshot.needs_full_broadcast());
+        let (name, data) = read(snapshot.pending_changes());
+        assert_eq!((&*name, ids(&data["tasks"]), &data["about"]["mayChange"]), ("all", vec!["a", "b"], &json!(true)));
+        assert_eq!(data["events"].as_array().unwrap().len(), 1);
+        assert!(snapshot.pending_changes().is_none());
+        // An invisible change sends no update, and a row that changes twice is sent once.
+        snapshot.apply_swarm_update(of_tasks(true, vec![task("a", "running")], &[]));
+        assert!(snapshot.pending_changes().is_none());
+        snapshot.apply_swarm_update(of_tasks(true, vec![task("a", "failed"), task("c", "new")], &["b"]));
+        snapshot.apply_swarm_update(of_tasks(true, vec![task("c", "running")], &["never there"]));
+        let (name, data) = read(snapshot.pending_changes());
+        assert_eq!((&*name, ids(&data["tasks"]), &data["gone"]), ("news", vec!["a", "c"], &json!(["b"])));
+        assert_eq!(data["tasks"][1]["state"], "running");
+        assert_eq!(read(snapshot.encode_full_update()).1["tasks"].as_array().unwrap().len(), 2);
+        snapshot.reset();
+        assert!(snapshot.encode_full_update().is_none());
     }
 
     #[test]
-    fn a_load_is_told_when_it_can_be_seen_to_change() {
+    fn dashboard_sends_usage_only_when_displayed_value_changes() {
         let usage = |nano_cpus, memory_bytes| {
             let id = "n".to_owned();
             SwarmUpdate::Usage(vec![TasksUsage { id, nano_cpus, memory_bytes, ..TasksUsage::default() }])
@@ -357,21 +357,21 @@ mod tests {
     }
 
     #[test]
-    fn old_events_make_room() {
-        let mut picture = Snapshot::default();
-        picture.apply_swarm_update(of_tasks(false, Vec::new(), &[]));
-        picture.pending_changes();
+    fn dashboard_drops_oldest_events_at_limit() {
+        let mut snapshot = Snapshot::default();
+        snapshot.apply_swarm_update(of_tasks(false, Vec::new(), &[]));
+        snapshot.pending_changes();
         for time in 0..=EVENTS_MAX {
-            picture.apply_swarm_update(SwarmUpdate::Event(Message {
+            snapshot.apply_swarm_update(SwarmUpdate::Event(Message {
                 time: time.try_into().unwrap(),
                 ..Message::default()
             }));
         }
-        let (_, said) = read(picture.pending_changes());
-        assert_eq!((said["events"].as_array().unwrap().len(), &said["events"][0]["time"]), (EVENTS_MAX, &json!(1)));
-        picture.apply_swarm_update(SwarmUpdate::Event(Message::default()));
-        // Who comes now is told the last one with all others.
-        assert_eq!(read(picture.encode_full_update()).1["events"].as_array().unwrap().len(), EVENTS_MAX - 1);
-        assert_eq!(read(picture.pending_changes()).1["events"].as_array().unwrap().len(), 1);
+        let (_, data) = read(snapshot.pending_changes());
+        assert_eq!((data["events"].as_array().unwrap().len(), &data["events"][0]["time"]), (EVENTS_MAX, &json!(1)));
+        snapshot.apply_swarm_update(SwarmUpdate::Event(Message::default()));
+        // A new subscriber gets the latest event in the next delta, like all other subscribers.
+        assert_eq!(read(snapshot.encode_full_update()).1["events"].as_array().unwrap().len(), EVENTS_MAX - 1);
+        assert_eq!(read(snapshot.pending_changes()).1["events"].as_array().unwrap().len(), 1);
     }
 }
