@@ -1,4 +1,4 @@
-//! Runs a container, a program in it at a terminal, reads its log, and makes a service: all of it from async code.
+//! Runs a container, executes a command in it with a terminal, reads its log, and creates a service, all from async code.
 //!
 //! `container IMAGE ROOT RUN_ROOT CGROUP_PARENT`, as root, on a node that has the image; the service only on a manager.
 #![allow(
@@ -20,12 +20,12 @@ use skep_image::PullOptions;
 use skep_runtime::{Attach, ExecOptions, Input, LogOptions, Output, Roots};
 
 fn main() -> ExitCode {
-    // This program is the shim of the containers that it starts, too: nothing may come before.
+    // This binary is also the shim of the containers that it starts, so `dispatch` must run first.
     if let Some(code) = skep_runtime::dispatch() {
         return ExitCode::from(code as u8);
     }
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [image, root, run_root, cgroup_parent] = words.as_slice() else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [image, root, run_root, cgroup_parent] = args.as_slice() else {
         eprintln!("usage: container IMAGE ROOT RUN_ROOT CGROUP_PARENT");
         return ExitCode::from(2);
     };
@@ -53,9 +53,9 @@ async fn run(engine: &Engine, image: &str) -> Result<()> {
     let host_config = Some(HostConfig { network_mode: "none".to_owned(), ..HostConfig::default() });
     let body = CreateRequest { config, host_config, ..CreateRequest::default() };
     let id = engine.create_container(CreateContainer { body, ..CreateContainer::default() }).await?.id;
-    let shown = show(engine, &id).await;
+    let result = show(engine, &id).await;
     engine.remove_container(&id, RemoveContainer { force: true, volumes: true }).await?;
-    shown?;
+    result?;
     if engine.is_in_swarm() { serve(engine, image).await } else { Ok(()) }
 }
 

@@ -29,16 +29,24 @@ use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 use tokio::io::AsyncReadExt;
 
-/// Clients of each manager.
+/// The number of clients per manager.
 const CLIENTS: usize = 2;
-/// So many calls concern the same object, then comes the next: an order of few is found at once.
+/// Calls per object before moving to the next: a short history is quick to linearize.
 const CALLS: u64 = 60;
-/// What is done, in turn.
-const TURNS: [What; 7] = [What::Create, What::Read, What::Change, What::Read, What::Change, What::Remove, What::Create];
+/// The operations, used round robin.
+const TURNS: [OperationKind; 7] = [
+    OperationKind::Create,
+    OperationKind::Read,
+    OperationKind::Change,
+    OperationKind::Read,
+    OperationKind::Change,
+    OperationKind::Remove,
+    OperationKind::Create,
+];
 const PINNING: Pinning = Pinning { no_resolve: true, as_named: false, with_auth: false, with_previous_auth: false };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum What {
+enum OperationKind {
     Create,
     Change,
     Remove,
@@ -46,22 +54,22 @@ enum What {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
-    /// None: it was carried out, or will be, or not.
+enum Outcome {
+    /// No response: the call may have been applied, may be applied later, or never.
     Lost,
     Done,
-    /// There is one already, or none.
+    /// The object already exists, or does not exist.
     Refused,
-    /// What it holds, if there is one.
+    /// The object's value, if it exists.
     Holds(Option<u64>),
 }
 
-/// Something that is done to an object; no two write the same value.
+/// An operation on an object. No two calls write the same value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Call {
-    what: What,
+    operation: OperationKind,
     value: u64,
-    answer: Answer,
+    response: Outcome,
 }
 
 /// A config or a service: its value, if there is one.
@@ -76,26 +84,26 @@ impl Specification for Object {
     }
 
     fn apply(call: &Call, state: &Self::State) -> (bool, Self::State) {
-        let (possible, next) = match call.what {
-            What::Create => (state.is_none(), state.or(Some(call.value))),
-            What::Change => (state.is_some(), state.map(|_| call.value)),
-            What::Remove => (state.is_some(), None),
-            What::Read => (true, *state),
+        let (possible, next) = match call.operation {
+            OperationKind::Create => (state.is_none(), state.or(Some(call.value))),
+            OperationKind::Change => (state.is_some(), state.map(|_| call.value)),
+            OperationKind::Remove => (state.is_some(), None),
+            OperationKind::Read => (true, *state),
         };
-        let right = match call.answer {
-            Answer::Lost => true,
-            Answer::Done => possible,
-            Answer::Refused => !possible,
-            Answer::Holds(value) => value == *state,
+        let right = match call.response {
+            Outcome::Lost => true,
+            Outcome::Done => possible,
+            Outcome::Refused => !possible,
+            Outcome::Holds(value) => value == *state,
         };
         (right, next)
     }
 }
 
-/// What has happened to one object, in order, each with whoever did it.
+/// The history of one object, in order, with the process number of each action.
 type Actions = Vec<(usize, Action<Call>)>;
 
-/// What has happened to each object, in order. Whoever waits for an answer has a number of its own.
+/// The history of each object. Each call awaiting a response has a distinct process number.
 #[derive(Default)]
 struct Records {
     actions: RefCell<BTreeMap<u64, Actions>>,
@@ -104,8 +112,14 @@ struct Records {
 }
 
 impl Records {
-    /// Makes the call by `ask`, and says whether there was an answer.
-    async fn call(&self, what: What, value: u64, object: u64, ask: impl Future<Output = Answer>) -> Answer {
+    /// Records the call, runs `request`, and returns its response.
+    async fn call(
+        &self,
+        operation: OperationKind,
+        value: u64,
+        object: u64,
+        request: impl Future<Output = Outcome>,
+    ) -> Outcome {
         let note = |process: Option<usize>, action| {
             let mut actions = self.actions.borrow_mut();
             let actions = actions.entry(object).or_default();
@@ -113,22 +127,22 @@ impl Records {
             actions.push((process, action));
             process
         };
-        let process = note(None, Action::Call(Call { what, value, answer: Answer::Lost }));
-        let answer = ask.await;
-        match answer {
-            // What nobody has answered may be carried out at any time: it ends with the history.
-            Answer::Lost => self.lost.set(self.lost.get() + 1),
-            _ => _ = note(Some(process), Action::Response(Call { what, value, answer })),
+        let process = note(None, Action::Call(Call { operation, value, response: Outcome::Lost }));
+        let response = request.await;
+        match response {
+            // A call without a response may take effect at any time, so it stays open until the history ends.
+            Outcome::Lost => self.lost.set(self.lost.get() + 1),
+            _ => _ = note(Some(process), Action::Response(Call { operation, value, response })),
         }
-        answer
+        response
     }
 
-    /// The first object of which the answers contradict each other.
+    /// The history of the first object that is not linearizable.
     fn contradiction(self) -> Option<Actions> {
         self.actions.into_inner().into_values().find_map(|mut actions| {
-            let answered: Vec<usize> =
+            let completed: Vec<usize> =
                 actions.iter().filter(|(_, action)| matches!(action, Action::Response(_))).map(|(p, _)| *p).collect();
-            let lost = actions.iter().filter(|(process, _)| !answered.contains(process)).map(|(process, action)| {
+            let lost = actions.iter().filter(|(process, _)| !completed.contains(process)).map(|(process, action)| {
                 let (Action::Call(call) | Action::Response(call)) = action;
                 (*process, Action::Response(*call))
             });
@@ -140,9 +154,9 @@ impl Records {
     }
 }
 
-/// One who asks one manager.
+/// A client of one manager.
 struct Client<'a> {
-    /// The manager's, from 1.
+    /// The manager's number, from 1.
     number: usize,
     engine: Engine,
     records: &'a Records,
@@ -152,72 +166,72 @@ impl Client<'_> {
     async fn work(&self, stopped: &Cell<bool>) {
         while !stopped.get() {
             let number = self.records.calls.replace(self.records.calls.get() + 1);
-            let what = usize::try_from(number).ok().and_then(|number| TURNS.get(number % TURNS.len()));
-            let what = what.copied().unwrap_or(What::Read);
-            match self.call(what, number, number / CALLS).await {
-                Answer::Lost => self.wait().await,
-                Answer::Done => println!("{}", self.number),
+            let operation = usize::try_from(number).ok().and_then(|number| TURNS.get(number % TURNS.len()));
+            let operation = operation.copied().unwrap_or(OperationKind::Read);
+            match self.call(operation, number, number / CALLS).await {
+                Outcome::Lost => self.wait().await,
+                Outcome::Done => println!("{}", self.number),
                 _ => {}
             }
         }
     }
 
-    async fn call(&self, what: What, value: u64, object: u64) -> Answer {
-        self.records.call(what, value, object, self.ask(what, value, object)).await
+    async fn call(&self, operation: OperationKind, value: u64, object: u64) -> Outcome {
+        self.records.call(operation, value, object, self.perform(operation, value, object)).await
     }
 
-    /// Until the manager answers again: what is asked meanwhile would be lost, too.
+    /// Waits until the manager responds again, since calls sent meanwhile would be lost too.
     async fn wait(&self) {
-        while self.ask(What::Read, 0, u64::MAX).await == Answer::Lost {
+        while self.perform(OperationKind::Read, 0, u64::MAX).await == Outcome::Lost {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    async fn ask(&self, what: What, value: u64, object: u64) -> Answer {
+    async fn perform(&self, operation: OperationKind, value: u64, object: u64) -> Outcome {
         loop {
             let name = format!("object{object}");
-            let answer = match object % 2 {
-                0 => self.ask_for_config(what, &name, value).await,
-                _ => self.ask_for_service(what, &name, value).await,
+            let response = match object % 2 {
+                0 => self.perform_on_config(operation, &name, value).await,
+                _ => self.perform_on_service(operation, &name, value).await,
             };
-            return match answer {
-                Ok(answer) => answer,
+            return match response {
+                Ok(response) => response,
                 Err(error) => match error.kind() {
-                    // Others were faster every time, and nothing was changed.
+                    // Every attempt lost the race to another client, so nothing was changed.
                     ErrorKind::OutOfSequence => continue,
-                    ErrorKind::NotFound if what == What::Read => Answer::Holds(None),
-                    ErrorKind::NotFound if what != What::Create => Answer::Refused,
-                    ErrorKind::Conflict if what == What::Create => Answer::Refused,
+                    ErrorKind::NotFound if operation == OperationKind::Read => Outcome::Holds(None),
+                    ErrorKind::NotFound if operation != OperationKind::Create => Outcome::Refused,
+                    ErrorKind::Conflict if operation == OperationKind::Create => Outcome::Refused,
                     _ => {
-                        eprintln!("{}: {what:?} {name}: {}", self.number, skep_engine::error::chain_of(&error));
-                        Answer::Lost
+                        eprintln!("{}: {operation:?} {name}: {}", self.number, skep_engine::error::chain_of(&error));
+                        Outcome::Lost
                     }
                 },
             };
         }
     }
 
-    async fn ask_for_config(&self, what: What, name: &str, value: u64) -> Result<Answer> {
+    async fn perform_on_config(&self, operation: OperationKind, name: &str, value: u64) -> Result<Outcome> {
         let (swarm, data) = (self.engine.swarm().await?, Data(value.to_string().into_bytes()));
-        match what {
-            What::Create => {
+        match operation {
+            OperationKind::Create => {
                 let spec = BlobSpec { name: Some(name.to_owned()), data: Some(data), ..BlobSpec::default() };
                 swarm.create_blob(BlobKind::Config, &spec).await?;
             }
-            What::Change => _ = swarm.update_blob(BlobKind::Config, name, &data, None).await?,
-            What::Remove => swarm.remove_blob(BlobKind::Config, name).await?,
-            What::Read => {
+            OperationKind::Change => _ = swarm.update_blob(BlobKind::Config, name, &data, None).await?,
+            OperationKind::Remove => swarm.remove_blob(BlobKind::Config, name).await?,
+            OperationKind::Read => {
                 let data = swarm.get_secret_or_config(BlobKind::Config, name).await?.spec.data.unwrap_or_default();
-                return Ok(Answer::Holds(String::from_utf8_lossy(&data.0).parse().ok()));
+                return Ok(Outcome::Holds(String::from_utf8_lossy(&data.0).parse().ok()));
             }
         }
-        Ok(Answer::Done)
+        Ok(Outcome::Done)
     }
 
-    async fn ask_for_service(&self, what: What, name: &str, value: u64) -> Result<Answer> {
+    async fn perform_on_service(&self, operation: OperationKind, name: &str, value: u64) -> Result<Outcome> {
         let (swarm, label) = (self.engine.swarm().await?, ("value".to_owned(), value.to_string()));
-        match what {
-            What::Create => {
+        match operation {
+            OperationKind::Create => {
                 let container = ContainerSpec { image: Some("busybox".to_owned()), ..ContainerSpec::default() };
                 let spec = ServiceSpec {
                     name: Some(name.to_owned()),
@@ -228,22 +242,22 @@ impl Client<'_> {
                 };
                 swarm.create_service(&spec, &PullOptions::default(), PINNING).await?;
             }
-            What::Change => {
+            OperationKind::Change => {
                 let labels = Change { added: vec![label], ..Change::default() };
                 let edit = Edit { labels, ..Edit::default() };
                 swarm.edit_service(name, &edit, || Ok(PullOptions::default()), PINNING).await?;
             }
-            What::Remove => swarm.remove_service(name).await?,
-            What::Read => {
+            OperationKind::Remove => swarm.remove_service(name).await?,
+            OperationKind::Read => {
                 let labels = swarm.service(name).await?.spec.labels.unwrap_or_default();
-                return Ok(Answer::Holds(labels.get("value").and_then(|value| value.parse().ok())));
+                return Ok(Outcome::Holds(labels.get("value").and_then(|value| value.parse().ok())));
             }
         }
-        Ok(Answer::Done)
+        Ok(Outcome::Done)
     }
 }
 
-/// Returns how many calls there were, and how many of them without an answer; or the calls that contradict each other.
+/// Returns the numbers of calls and of calls without a response, or the history that is not linearizable.
 async fn run(engines: &[Engine]) -> Result<(u64, u64), Actions> {
     let (records, stopped) = (Records::default(), Cell::new(false));
     let client = |(index, engine): (usize, &Engine)| Client {
@@ -254,7 +268,7 @@ async fn run(engines: &[Engine]) -> Result<(u64, u64), Actions> {
     let clients: Vec<Client<'_>> =
         engines.iter().cycle().take(engines.len() * CLIENTS).enumerate().map(client).collect();
     let until_the_end = async {
-        // An input that breaks has ended, too.
+        // Treat a read error as the end of input.
         let _ = tokio::io::stdin().read_to_end(&mut Vec::new()).await;
         stopped.set(true);
     };
@@ -262,7 +276,7 @@ async fn run(engines: &[Engine]) -> Result<(u64, u64), Actions> {
     let calls = records.calls.get();
     for object in 0..calls.div_ceil(CALLS) {
         for client in clients.iter().take(engines.len()) {
-            while client.call(What::Read, 0, object).await == Answer::Lost {
+            while client.call(OperationKind::Read, 0, object).await == Outcome::Lost {
                 client.wait().await;
             }
         }

@@ -31,27 +31,27 @@ fn main() -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let written = runtime.block_on(async {
         let end = Instant::now() + Duration::from_secs(limit);
-        let clients = (0..clients).map(|client| ask(&engine, client, end, reads));
+        let clients = (0..clients).map(|client| run_client(&engine, client, end, reads));
         try_join_all(clients).await
     })?;
     println!("{}", written.iter().sum::<u64>() / limit.max(1));
     Ok(())
 }
 
-/// Returns how often it was answered.
-async fn ask(engine: &Engine, client: u32, end: Instant, reads: bool) -> Result<u64, skep_engine::Error> {
+/// Returns the number of completed requests.
+async fn run_client(engine: &Engine, client: u32, end: Instant, reads: bool) -> Result<u64, skep_engine::Error> {
     let (swarm, prefix) = (engine.swarm().await?, format!("bench-{}-{client}", std::process::id()));
-    let (mut answered, mut id) = (0, None::<String>);
+    let (mut completed, mut id) = (0, None::<String>);
     while Instant::now() < end {
         match &id {
             Some(id) if reads => drop(swarm.get_secret_or_config(BlobKind::Config, id).await?),
             _ => {
-                let name = Some(format!("{prefix}-{answered}"));
+                let name = Some(format!("{prefix}-{completed}"));
                 let spec = BlobSpec { name, data: Some(Data(b"bench".to_vec())), ..BlobSpec::default() };
                 id = Some(swarm.create_blob(BlobKind::Config, &spec).await?);
             }
         }
-        answered += 1;
+        completed += 1;
     }
-    Ok(answered)
+    Ok(completed)
 }

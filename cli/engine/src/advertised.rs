@@ -35,8 +35,8 @@ impl AdvertisedState {
     /// # Errors
     /// The file cannot be read.
     pub(crate) fn load(root: &Path) -> Result<Self> {
-        let told = files::load(&root.join(FILE)).map_err(|error| Error::new(ErrorKind::Internal, chain_of(&error)))?;
-        Ok(told.unwrap_or_default())
+        let state = files::load(&root.join(FILE)).map_err(|error| Error::new(ErrorKind::Internal, chain_of(&error)))?;
+        Ok(state.unwrap_or_default())
     }
 
     /// The generic resources.
@@ -49,15 +49,15 @@ impl AdvertisedState {
         }
     }
 
-    /// Replaces what is given; what is not given stays.
+    /// Replaces the settings that `changes` specifies, and keeps the others.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for invalid resources.
-    pub(crate) fn apply_changes(&mut self, given: &Advertised) -> Result<()> {
-        if let Some(labels) = &given.engine_labels {
+    pub(crate) fn apply_changes(&mut self, changes: &Advertised) -> Result<()> {
+        if let Some(labels) = &changes.engine_labels {
             self.labels.clone_from(labels);
         }
-        if let Some(resources) = &given.generic_resources {
+        if let Some(resources) = &changes.generic_resources {
             let resources = generic_resources::parse_advertised_resources(resources)?;
             self.counted = resources.generic;
             self.named = resources.named.into_iter().map(|(kind, units)| (kind, units.names)).collect();
@@ -73,18 +73,18 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::Forbidden`] for non-root callers, [`ErrorKind::BadArgument`] for invalid resources; the file cannot
     /// be written.
-    pub(crate) fn store_advertised_settings(&self, given: &Advertised) -> Result<()> {
-        if *given == Advertised::default() {
+    pub(crate) fn store_advertised_settings(&self, changes: &Advertised) -> Result<()> {
+        if *changes == Advertised::default() {
             return Ok(());
         }
         self.require_root()?;
         let root = &self.roots().root;
-        let mut told = AdvertisedState::load(root)?;
-        told.apply_changes(given)?;
-        told.version = VERSION;
+        let mut state = AdvertisedState::load(root)?;
+        state.apply_changes(changes)?;
+        state.version = VERSION;
         let failed = |error: files::FileError| Error::new(ErrorKind::Internal, chain_of(&error));
         files::make_directory_for_all(root).map_err(failed)?;
-        files::store(&root.join(FILE), &told, Durability::Durable).map_err(failed)
+        files::store(&root.join(FILE), &state, Durability::Durable).map_err(failed)
     }
 }
 
@@ -95,15 +95,15 @@ mod tests {
     use crate::docker::service::{DiscreteResource, GenericResource};
 
     #[test]
-    fn what_is_not_given_stays() {
-        let mut told = AdvertisedState::default();
+    fn advertised_labels_and_resources_are_updated_independently() {
+        let mut state = AdvertisedState::default();
         let ssds = DiscreteResource { kind: Some("SSD".to_owned()), value: Some(2) };
         let ssds = GenericResource { discrete_resource_spec: Some(ssds), ..GenericResource::default() };
-        told.apply_changes(&Advertised { generic_resources: Some(vec![ssds]), ..Advertised::default() }).unwrap();
+        state.apply_changes(&Advertised { generic_resources: Some(vec![ssds]), ..Advertised::default() }).unwrap();
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
-        told.apply_changes(&Advertised { engine_labels: Some(labels.clone()), ..Advertised::default() }).unwrap();
-        assert_eq!((told.generic_resources().generic["SSD"], &told.labels), (2, &labels));
-        told.apply_changes(&Advertised { generic_resources: Some(Vec::new()), ..Advertised::default() }).unwrap();
-        assert_eq!((told.generic_resources(), &told.labels), (Resources::default(), &labels));
+        state.apply_changes(&Advertised { engine_labels: Some(labels.clone()), ..Advertised::default() }).unwrap();
+        assert_eq!((state.generic_resources().generic["SSD"], &state.labels), (2, &labels));
+        state.apply_changes(&Advertised { generic_resources: Some(Vec::new()), ..Advertised::default() }).unwrap();
+        assert_eq!((state.generic_resources(), &state.labels), (Resources::default(), &labels));
     }
 }

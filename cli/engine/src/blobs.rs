@@ -38,27 +38,27 @@ impl ListBlobs {
         self.filters.reject_unknown_keys(&["id", "label", "name", "names"])
     }
 
-    fn matches(&self, blob: &docker::Blob) -> bool {
+    fn matches(&self, object: &docker::Blob) -> bool {
         let empty = BTreeMap::new();
-        self.filters.any_value_matches("id", |id| blob.id.starts_with(id))
-            && self.filters.any_value_matches("name", |name| blob.name().starts_with(name))
-            && self.filters.any_value_matches("names", |name| blob.name() == name)
-            && self.filters.all_labels_match("label", blob.spec.labels.as_ref().unwrap_or(&empty))
+        self.filters.any_value_matches("id", |id| object.id.starts_with(id))
+            && self.filters.any_value_matches("name", |name| object.name().starts_with(name))
+            && self.filters.any_value_matches("names", |name| object.name() == name)
+            && self.filters.all_labels_match("label", object.spec.labels.as_ref().unwrap_or(&empty))
     }
 }
 
 /// The content version that is current after a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewVersion {
-    /// Its number.
+    /// The version number.
     pub number: u64,
     /// Ids of the services to be waited for: they are updated, or their tasks expand it as a template.
     pub services: Vec<String>,
 }
 
 impl From<SetBlobVersionResponse> for NewVersion {
-    fn from(answer: SetBlobVersionResponse) -> Self {
-        Self { number: answer.version, services: answer.service_ids }
+    fn from(response: SetBlobVersionResponse) -> Self {
+        Self { number: response.version, services: response.service_ids }
     }
 }
 
@@ -99,10 +99,10 @@ impl Swarm {
     pub async fn list_blobs(&self, kind: BlobKind, request: &ListBlobs) -> Result<Vec<docker::Blob>> {
         request.check()?;
         let listed = self.client().list_blobs(ListBlobsRequest { kind: kind.into() }).await?;
-        let mut blobs: Vec<docker::Blob> = listed.blobs.iter().map(to_docker_blob).collect();
-        blobs.retain(|blob| request.matches(blob));
-        blobs.sort_by(|a, b| natural_order(a.name(), b.name()));
-        Ok(blobs)
+        let mut objects: Vec<docker::Blob> = listed.blobs.iter().map(to_docker_blob).collect();
+        objects.retain(|object| request.matches(object));
+        objects.sort_by(|a, b| natural_order(a.name(), b.name()));
+        Ok(objects)
     }
 
     /// Replaces the content of a secret or config and updates all services that use it. Identical content changes
@@ -118,13 +118,13 @@ impl Swarm {
         data: &Data,
         on_change: Option<&str>,
     ) -> Result<NewVersion> {
-        let blob = self.get_secret_or_config(kind, name).await?;
-        if blob.spec.templating.is_some() {
+        let object = self.get_secret_or_config(kind, name).await?;
+        if object.spec.templating.is_some() {
             check_template(kind, &data.0)?;
         }
         let (data, on_change) = (data.0.clone().into(), on_change.unwrap_or_default().to_owned());
         let request =
-            UpdateBlobRequest { kind: kind.into(), r#ref: blob.id, data, on_change, ..UpdateBlobRequest::default() };
+            UpdateBlobRequest { kind: kind.into(), r#ref: object.id, data, on_change, ..UpdateBlobRequest::default() };
         Ok(self.client().update_blob(request).await?.into())
     }
 
@@ -141,8 +141,8 @@ impl Swarm {
         spec: &docker::BlobSpec,
     ) -> Result<NewVersion> {
         reject_unsupported_fields(spec)?;
-        let blob = self.get_secret_or_config(kind, name).await?;
-        Ok(self.client().update_blob(to_update_request(kind, &blob, version, spec)?).await?.into())
+        let object = self.get_secret_or_config(kind, name).await?;
+        Ok(self.client().update_blob(to_update_request(kind, &object, version, spec)?).await?.into())
     }
 
     /// Rolls the content back to `version`, or to the one before the current version.
@@ -161,25 +161,26 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
     pub async fn list_content_versions(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
-        let blob = self.get_secret_or_config(kind, name).await?;
+        let object = self.get_secret_or_config(kind, name).await?;
         let services = self.client().list_services(ListServicesRequest {}).await?.services;
-        let present = blob.content_version.unwrap_or_default();
+        let present = object.content_version.unwrap_or_default();
         let used = |number: u64| {
-            let has = |service: &&Service| {
+            let uses_version = |service: &&Service| {
                 let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
                 let container = task.and_then(|task| task.container.as_ref());
                 let mut references = container.into_iter().flat_map(blob_references);
                 references.any(|(_, reference)| {
                     let version = if reference.version == 0 { present } else { reference.version };
-                    reference.blob_id == blob.id && version == number
+                    reference.blob_id == object.id && version == number
                 })
             };
-            let users = services.iter().filter(has).filter_map(|service| service.spec.as_ref()?.annotations.as_ref());
+            let users =
+                services.iter().filter(uses_version).filter_map(|service| service.spec.as_ref()?.annotations.as_ref());
             let mut names: Vec<String> = users.map(|annotations| annotations.name.clone()).collect();
             names.sort();
             names
         };
-        let versions = blob.content_versions.iter().flatten().rev();
+        let versions = object.content_versions.iter().flatten().rev();
         let versions = versions.map(|version| UsedVersion {
             is_in_force: version.number == present,
             services: used(version.number),
@@ -265,24 +266,25 @@ fn check_template(kind: BlobKind, data: &[u8]) -> Result<()> {
         std::str::from_utf8(data).map_err(|_| Error::bad_argument(format!("a {kind} template must be UTF-8 text")))?;
     match (template::compile_with_lookups(text, lookups.into()), kind) {
         (Ok(_), _) => Ok(()),
-        (Err(words), BlobKind::Config) => Err(Error::bad_argument(words)),
+        (Err(message), BlobKind::Config) => Err(Error::bad_argument(message)),
         // The error message would quote the secret.
         (Err(_), _) => Err(Error::bad_argument("the secret is not a valid template")),
     }
 }
 
-fn to_docker_blob(blob: &Blob) -> docker::Blob {
-    let meta = blob.meta.unwrap_or_default();
-    let annotations = blob.annotations.clone().unwrap_or_default();
+fn to_docker_blob(object: &Blob) -> docker::Blob {
+    let meta = object.meta.unwrap_or_default();
+    let annotations = object.annotations.clone().unwrap_or_default();
     let time = |nanoseconds| rfc3339(timestamp(nanoseconds));
-    let data = blob.versions.iter().find(|version| version.number == blob.version).map(|version| version.data.to_vec());
-    let versions = blob.versions.iter();
+    let data =
+        object.versions.iter().find(|version| version.number == object.version).map(|version| version.data.to_vec());
+    let versions = object.versions.iter();
     let versions =
         versions.map(|version| ContentVersion { number: version.number, created_at: time(version.created_at_ns) });
     docker::Blob {
-        content_version: Some(blob.version),
+        content_version: Some(object.version),
         content_versions: Some(versions.collect()),
-        id: blob.id.clone(),
+        id: object.id.clone(),
         version: crate::docker::service::Version { index: meta.version },
         created_at: time(meta.created_at_ns),
         updated_at: time(meta.updated_at_ns),
@@ -290,8 +292,8 @@ fn to_docker_blob(blob: &Blob) -> docker::Blob {
             name: Some(annotations.name),
             labels: Some(annotations.labels),
             data: data.filter(|data| !data.is_empty()).map(Data),
-            templating: (!blob.template_driver.is_empty())
-                .then(|| Driver { name: Some(blob.template_driver.clone()), options: None }),
+            templating: (!object.template_driver.is_empty())
+                .then(|| Driver { name: Some(object.template_driver.clone()), options: None }),
             ..docker::BlobSpec::default()
         },
     }
@@ -303,19 +305,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_given_in_part_or_whole() {
+    fn secret_name_filter_matches_prefix_and_names_filter_matches_exactly() {
         let spec = docker::BlobSpec { name: Some("db".to_owned()), ..docker::BlobSpec::default() };
-        let blob = docker::Blob { spec, ..docker::Blob::default() };
+        let secret = docker::Blob { spec, ..docker::Blob::default() };
         for (key, value, expected) in [("name", "d", true), ("names", "d", false), ("names", "db", true)] {
             let mut request = ListBlobs::default();
             request.filters.add(key, value);
             request.check().unwrap();
-            assert_eq!(request.matches(&blob), expected, "{key}={value}");
+            assert_eq!(request.matches(&secret), expected, "{key}={value}");
         }
     }
 
     #[test]
-    fn what_is_not_known_is_refused_by_name() {
+    fn unknown_secret_spec_field_is_rejected_by_name() {
         let refused = |body: &str| {
             reject_unsupported_fields(&serde_json::from_str(body).unwrap()).map_err(|error| error.to_string())
         };
@@ -324,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_read_before_they_are_kept() {
+    fn secret_and_config_templates_are_validated_without_leaking_secrets() {
         let good = br#"{{.Service.Name}} {{secret "a"}} {{config "b"}} {{env "C"}}"#;
         assert!(check_template(BlobKind::Secret, good).is_ok());
         let error = check_template(BlobKind::Config, b"{{password}}").unwrap_err().to_string();

@@ -53,9 +53,9 @@ pub(crate) fn replace_not_found_message(error: skep_cluster::Error, missing: imp
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It runs tasks.
+    /// A node that runs tasks.
     Worker,
-    /// It keeps the swarm's state, too.
+    /// A node that also stores the swarm's state.
     Manager,
 }
 
@@ -72,11 +72,11 @@ impl Role {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for an unknown role.
-    pub fn of_word(word: &str) -> Result<Self> {
-        match word {
+    pub fn of_word(name: &str) -> Result<Self> {
+        match name {
             "worker" => Ok(Self::Worker),
             "manager" => Ok(Self::Manager),
-            _ => Err(Error::bad_argument(format!("unknown role {word}"))),
+            _ => Err(Error::bad_argument(format!("unknown role {name}"))),
         }
     }
 }

@@ -205,14 +205,18 @@ pub type Teller = ProgressReporter;
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "use `resolve_socket_address`")]
-pub fn with_port(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
-    resolve_socket_address(text, port, known)
+pub fn with_port(text: &str, port: u16, host_addresses: &[InterfaceAddress]) -> Result<SocketAddr> {
+    resolve_socket_address(text, port, host_addresses)
 }
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "use `choose_advertise_address`")]
-pub fn advertise(asked: Option<&str>, listen: SocketAddr, known: &[InterfaceAddress]) -> Result<SocketAddr> {
-    choose_advertise_address(asked, listen, known)
+pub fn advertise(
+    requested: Option<&str>,
+    listen: SocketAddr,
+    host_addresses: &[InterfaceAddress],
+) -> Result<SocketAddr> {
+    choose_advertise_address(requested, listen, host_addresses)
 }
 
 #[doc(hidden)]
@@ -284,8 +288,8 @@ impl Engine {
 
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `begin_container_removal`")]
-    pub fn begin_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<Lease>> {
-        self.begin_container_removal(name_or_id, how)
+    pub fn begin_removal(&self, name_or_id: &str, options: RemoveContainer) -> Result<Vec<Lease>> {
+        self.begin_container_removal(name_or_id, options)
     }
 
     #[doc(hidden)]
@@ -366,8 +370,8 @@ impl Filters {
 impl Item {
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `without_work`")]
-    pub fn told(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Self {
-        Self::without_work(kind, name, fate, note)
+    pub fn told(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Self {
+        Self::without_work(kind, name, action, note)
     }
 }
 
@@ -474,8 +478,8 @@ impl Swarm {
 
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `replace_spec`")]
-    pub async fn respecify(&self, version: u64, asked: &SwarmSpec, rotations: Rotations) -> Result<()> {
-        self.replace_spec(version, asked, rotations).await
+    pub async fn respecify(&self, version: u64, requested: &SwarmSpec, rotations: Rotations) -> Result<()> {
+        self.replace_spec(version, requested, rotations).await
     }
 
     #[doc(hidden)]

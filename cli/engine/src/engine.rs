@@ -17,14 +17,14 @@ pub struct Engine {
     roots: Roots,
     runtime: Arc<OnceLock<Runtime>>,
     /// When the firewall rules were last checked.
-    looked: Arc<Mutex<Option<Instant>>>,
+    last_rule_check: Arc<Mutex<Option<Instant>>>,
     load_balancer: Option<Backend>,
 }
 
 impl Engine {
     /// Creates an engine whose state is under `roots`. Does no I/O yet.
     pub fn new(roots: Roots) -> Self {
-        Self { roots, runtime: Arc::default(), looked: Arc::default(), load_balancer: None }
+        Self { roots, runtime: Arc::default(), last_rule_check: Arc::default(), load_balancer: None }
     }
 
     /// Forces this load balancer for swarm services, regardless of kernel support; `None` selects the best available.
@@ -34,7 +34,7 @@ impl Engine {
         self
     }
 
-    /// Its directories.
+    /// The node's directories.
     pub fn roots(&self) -> &Roots {
         &self.roots
     }
@@ -60,12 +60,12 @@ impl Engine {
     }
 
     fn is_rule_check_due(&self) -> bool {
-        let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_time = looked.is_none_or(|looked| looked.elapsed() > RULE_CHECK_INTERVAL);
-        if is_time {
-            *looked = Some(Instant::now());
+        let mut last_rule_check = self.last_rule_check.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = last_rule_check.is_none_or(|last_rule_check| last_rule_check.elapsed() > RULE_CHECK_INTERVAL);
+        if is_due {
+            *last_rule_check = Some(Instant::now());
         }
-        is_time
+        is_due
     }
 
     /// Fails with a clear error unless the caller is root, before anything fails more obscurely.

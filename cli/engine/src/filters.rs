@@ -1,9 +1,8 @@
 //! Filters for list requests. Different keys are ANDed and the values of one key are ORed, except that all labels must
 //! match.
 //!
-//! Read from `--filter` by the command line, and from the `filters` parameter of docker's API, of which both forms are
-//! read: `{"name": ["web"]}` and `{"name": {"web": true}}`. Every list checks the keys that it knows; **what cannot be
-//! read is an error, never an empty list**.
+//! Parsed from the CLI's `--filter` and from the Docker API's `filters` parameter, in both its forms: `{"name": ["web"]}` and `{"name":
+//! {"web": true}}`. Every list validates its keys; **an invalid filter is an error, never an empty list**.
 
 use std::collections::BTreeMap;
 
@@ -58,9 +57,9 @@ impl Filters {
 
     /// Whether the labels satisfy every filter of this key.
     pub fn all_labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.values(key).iter().all(|wanted| match wanted.split_once('=') {
+        self.values(key).iter().all(|filter| match filter.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
-            None => labels.contains_key(wanted),
+            None => labels.contains_key(filter),
         })
     }
 
@@ -139,9 +138,9 @@ impl Names {
 
     /// Whether any of an object's names matches; true if there is no filter.
     pub fn has_any(&self, names: &[&str]) -> bool {
-        let is_meant =
+        let matches =
             |name: &&str| self.0.iter().flatten().any(|(exact, pattern)| exact == name || pattern.is_match(name));
-        self.0.is_none() || names.iter().any(is_meant)
+        self.0.is_none() || names.iter().any(matches)
     }
 }
 
@@ -162,9 +161,9 @@ impl<'de> Deserialize<'de> for Filters {
         let read: BTreeMap<String, Values> = Deserialize::deserialize(deserializer)?;
         let values = |values: Values| match values {
             Values::List(list) => list,
-            Values::Set(set) => set.into_iter().filter(|(_, wanted)| *wanted).map(|(value, _)| value).collect(),
+            Values::Set(set) => set.into_iter().filter(|(_, enabled)| *enabled).map(|(value, _)| value).collect(),
         };
-        Ok(Self(read.into_iter().map(|(key, given)| (key, values(given))).collect()))
+        Ok(Self(read.into_iter().map(|(key, raw)| (key, values(raw))).collect()))
     }
 }
 
@@ -174,16 +173,16 @@ mod tests {
     use super::*;
     use crate::ErrorKind;
 
-    fn filters(given: &[(&str, &str)]) -> Filters {
+    fn filters(pairs: &[(&str, &str)]) -> Filters {
         let mut filters = Filters::default();
-        for (key, value) in given {
+        for (key, value) in pairs {
             filters.add(*key, *value);
         }
         filters
     }
 
     #[test]
-    fn keys_are_and_values_are_or() {
+    fn filter_values_match_any_and_label_filters_match_all() {
         let filters = filters(&[("name", "a"), ("name", "b"), ("label", "x"), ("label", "y=1")]);
         assert!(filters.any_value_matches("name", |value| value == "b"));
         assert!(!filters.any_value_matches("name", |value| value == "c"));
@@ -197,9 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn names_are_regular_expressions() {
-        let has = |wanted: &str, name: &str| filters(&[("name", wanted)]).names("name").unwrap().has(name);
-        for (wanted, name, expected) in [
+    fn name_filters_are_regular_expressions() {
+        let matches = |pattern: &str, name: &str| filters(&[("name", pattern)]).names("name").unwrap().has(name);
+        for (pattern, name, expected) in [
             ("^web$", "web", true),
             ("^web$", "web2", false),
             ("^web$", "myweb", false),
@@ -210,7 +209,7 @@ mod tests {
             ("^(web|db)$", "db", true),
             ("^(web|db)$", "db2", false),
         ] {
-            assert_eq!(has(wanted, name), expected, "{wanted} {name}");
+            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
         }
         assert!(filters(&[("name", "^/web$")]).names("name").unwrap().has_any(&["web", "/web"]));
         assert!(Filters::default().names("name").unwrap().has("web"));
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused() {
+    fn invalid_filter_values_are_rejected() {
         let refused = filters(&[("name", "we[b")]).names("name").unwrap_err();
         assert_eq!(
             (refused.to_string().as_str(), refused.kind()),
@@ -229,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_the_api_are_read() {
+    fn api_filters_parse_from_list_and_map_forms() {
         let expected = filters(&[("label", "a=b"), ("status", "running")]);
         for text in [
             r#"{"label":["a=b"],"status":["running"]}"#,

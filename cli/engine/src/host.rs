@@ -8,12 +8,12 @@ pub(crate) fn machine_id() -> String {
     std::fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned()
 }
 
-/// The name of its distribution (os-release(5)).
+/// The name of the host's distribution (os-release(5)).
 pub(crate) fn operating_system() -> String {
     os_release_value("PRETTY_NAME=").unwrap_or_else(|| "Linux".to_owned())
 }
 
-/// The version of its distribution; nothing where it has none.
+/// The version of the host's distribution, or empty if it has none.
 pub(crate) fn operating_system_version() -> String {
     os_release_value("VERSION_ID=").unwrap_or_default()
 }

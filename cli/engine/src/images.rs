@@ -74,7 +74,7 @@ impl PullPolicy {
     }
 }
 
-/// The platform that an image has to be for.
+/// The required platform of an image.
 #[derive(Debug, Clone, Default)]
 pub struct PlatformChoice(Option<Platform>);
 
@@ -112,18 +112,18 @@ impl PlatformChoice {
     /// [`crate::ErrorKind::NotFound`].
     pub fn check(&self, name: &str, image: &Image) -> Result<Option<String>> {
         let variant = image.variant.clone().filter(|variant| !variant.is_empty());
-        let made_for = Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant };
-        let fits = |wanted: &Platform| {
-            image.listed_for.iter().chain([&made_for]).any(|platform| wanted.can_run_image_for(platform))
+        let image_platform = Platform { os: image.os.clone(), architecture: image.architecture.clone(), variant };
+        let fits = |requested: &Platform| {
+            image.listed_for.iter().chain([&image_platform]).any(|platform| requested.can_run_image_for(platform))
         };
         let host = Platform::host();
         match &self.0 {
-            Some(wanted) if !fits(wanted) => Err(Error::not_found(format!(
-                "image with reference {name} was found but its platform ({made_for}) does not match the specified \
-                 platform ({wanted})"
+            Some(requested) if !fits(requested) => Err(Error::not_found(format!(
+                "image with reference {name} was found but its platform ({image_platform}) does not match the specified \
+                 platform ({requested})"
             ))),
-            None if !host.can_run_image_for(&made_for) => Ok(Some(format!(
-                "The requested image's platform ({made_for}) does not match the detected host platform ({host}) and no \
+            None if !host.can_run_image_for(&image_platform) => Ok(Some(format!(
+                "The requested image's platform ({image_platform}) does not match the detected host platform ({host}) and no \
                  specific platform was requested"
             ))),
             _ => Ok(None),
@@ -210,10 +210,10 @@ impl Engine {
             Err(StoreError::NotFound { .. }) => return Ok(false),
             Err(error) => return Err(error.into()),
         };
-        let asked = runtime.images().last_checked_at(&image.id);
-        Ok(asked.is_none_or(|asked| {
+        let checked_at = runtime.images().last_checked_at(&image.id);
+        Ok(checked_at.is_none_or(|checked_at| {
             // A check that is dated in the future has an unknown age.
-            Duration::try_from(Timestamp::now().duration_since(asked)).ok().is_none_or(|passed| passed > age)
+            Duration::try_from(Timestamp::now().duration_since(checked_at)).ok().is_none_or(|passed| passed > age)
         }))
     }
 
@@ -232,7 +232,7 @@ impl Engine {
         Ok(pull_and_log_event(&runtime, reference, options, progress).await?)
     }
 
-    /// Everything about an image.
+    /// Returns an image's details.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], also for an image that is for another platform.
@@ -268,11 +268,11 @@ impl Engine {
     /// one that a container uses.
     pub fn remove_image(&self, name: &str, force: bool, platform: &PlatformChoice) -> Result<Vec<docker::Deleted>> {
         let runtime = self.runtime()?;
-        // One that is damaged can be removed, too.
-        let known: Vec<Image> = runtime.images().resolve(name).into_iter().collect();
-        known.iter().try_for_each(|image| platform.require_requested_platform(name, image))?;
+        // Ignore resolution errors, so that a corrupt image can be removed too.
+        let resolved: Vec<Image> = runtime.images().resolve(name).into_iter().collect();
+        resolved.iter().try_for_each(|image| platform.require_requested_platform(name, image))?;
         let removed = runtime.images().remove(name, force, &|image| runtime.image_users(image))?;
-        log_removal_events(&runtime, &known, &removed);
+        log_removal_events(&runtime, &resolved, &removed);
         Ok(removed.into_iter().map(to_docker_deleted).collect())
     }
 
@@ -286,8 +286,8 @@ impl Engine {
         let runtime = self.runtime()?;
         let now = Timestamp::now();
         let until = request.filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
-        let known = runtime.images().list()?;
-        let is_meant = |image: &Image| {
+        let all_images = runtime.images().list()?;
+        let matches_filters = |image: &Image| {
             until.is_none_or(|until| image.created.is_some_and(|created| created < until))
                 && request.filters.matches_label_filters(&image.config.labels)
                 && !is_spared.is_some_and(|is_spared| is_spared(image))
@@ -295,10 +295,12 @@ impl Engine {
         // A damaged image has no metadata, so it is pruned only if no filter needs any.
         let takes_any = is_spared.is_none()
             && ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
-        let is_meant = |id: &ImageId| takes_any || known.iter().any(|image| image.id == *id && is_meant(image));
-        let sizes: Vec<(String, u64)> = known.iter().map(|image| (image.id.to_string(), image.size)).collect();
-        let removed = runtime.images().prune_matching_images(all, &is_meant, &|image| runtime.image_users(image))?;
-        log_removal_events(&runtime, &known, &removed);
+        let matches_filters =
+            |id: &ImageId| takes_any || all_images.iter().any(|image| image.id == *id && matches_filters(image));
+        let sizes: Vec<(String, u64)> = all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
+        let removed =
+            runtime.images().prune_matching_images(all, &matches_filters, &|image| runtime.image_users(image))?;
+        log_removal_events(&runtime, &all_images, &removed);
         let size = |removed: &Removed| match removed {
             Removed::Deleted(id) => sizes.iter().find(|(other, _)| other == id).map(|(_, size)| *size),
             Removed::Untagged(_) => None,
@@ -316,7 +318,7 @@ fn to_docker_deleted(removed: Removed) -> docker::Deleted {
     }
 }
 
-fn to_docker_image(image: &Image, asked: Option<Timestamp>) -> docker::Image {
+fn to_docker_image(image: &Image, checked_at: Option<Timestamp>) -> docker::Image {
     let digests = image.repo_digests.iter().filter_map(format_repo_digest).collect();
     docker::Image {
         id: image.id.to_string(),
@@ -344,8 +346,8 @@ fn to_docker_image(image: &Image, asked: Option<Timestamp>) -> docker::Image {
             kind: "layers".to_owned(),
             layers: image.layers.iter().map(|layer| layer.diff_id.to_string()).collect(),
         },
-        // By this, docker's Compose knows whether to ask a registry again.
-        metadata: docker::Metadata { last_tag_time: rfc3339(asked) },
+        // Docker Compose uses this to decide whether to check the registry again.
+        metadata: docker::Metadata { last_tag_time: rfc3339(checked_at) },
         descriptor: Some(docker::Descriptor {
             digest: image.manifest.as_ref().map(ToString::to_string),
             ..docker::Descriptor::default()
@@ -360,7 +362,7 @@ fn format_repo_digest(name: &Reference) -> Option<String> {
 }
 
 fn to_docker_config(config: &ImageConfig) -> docker::Config {
-    let list = |words: &[String]| Some((!words.is_empty()).then(|| words.to_vec()));
+    let list = |items: &[String]| Some((!items.is_empty()).then(|| items.to_vec()));
     let names = |names: &[String]| Some((!names.is_empty()).then(|| to_go_set(names)));
     let health = config.healthcheck.as_ref().map(|check| HealthConfig {
         test: Some(check.test.clone()),
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_image_goes_unless_something_is_asked_of_it() {
+    fn corrupt_image_is_pruned_only_without_filters() {
         let directory = tempfile::tempdir().unwrap();
         let [root, run_root] = ["root", "run"].map(|name| directory.path().join(name));
         let roots = skep_runtime::Roots { root, run_root, cgroup_parent: "/skep-prune-tests".to_owned() };
@@ -414,7 +416,7 @@ mod tests {
         let mut filtered = PruneImages::default();
         filtered.filters.add("label", "a");
         assert_eq!(engine.prune_images(&filtered).unwrap().images_deleted, []);
-        let gone = engine.prune_images(&PruneImages::default()).unwrap().images_deleted;
-        assert_eq!(gone, [docker::Deleted::Deleted(id.to_string())]);
+        let deleted = engine.prune_images(&PruneImages::default()).unwrap().images_deleted;
+        assert_eq!(deleted, [docker::Deleted::Deleted(id.to_string())]);
     }
 }

@@ -29,8 +29,8 @@ impl Engine {
     /// The caller is not root, or the records of containers or images cannot be read.
     pub async fn info(&self) -> Result<Info> {
         let engine = self.clone();
-        let machine = skep_common::blocking::run_blocking(move || engine.machine_info()).await;
-        let mut info = machine.map_err(|failure| {
+        let host_info = skep_common::blocking::run_blocking(move || engine.machine_info()).await;
+        let mut info = host_info.map_err(|failure| {
             crate::Error::new(
                 crate::ErrorKind::Internal,
                 format!("collecting host information was interrupted: {failure}"),
@@ -99,8 +99,8 @@ impl Engine {
         if !self.is_in_swarm() {
             return inactive_swarm_info();
         }
-        let asked = async { self.swarm().await?.info().await };
-        match asked.await {
+        let query = async { self.swarm().await?.info().await };
+        match query.await {
             Ok(info) => info,
             Err(error) => {
                 SwarmInfo { local_node_state: "error".to_owned(), error: chain_of(&error), ..SwarmInfo::default() }

@@ -12,7 +12,7 @@
 //! Invariants:
 //! - **It prints nothing, reads no environment, knows no command line, keeps no global state, ends no process.** The
 //!   exceptions are the helper processes that [`dispatch`] runs.
-//! - Requests and answers are docker's JSON, read and written.
+//! - Requests and responses use Docker's JSON types.
 //! - Operations on this host are blocking and need no async runtime; those that contact the swarm or a registry are
 //!   async.
 

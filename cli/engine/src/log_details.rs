@@ -40,7 +40,7 @@ impl Swarm {
     /// The attributes that `logs --details` prints for a task.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a pattern that cannot be read.
+    /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::BadArgument`] for an invalid pattern.
     pub async fn log_details(&self, task: &str) -> Result<LogDetails> {
         let found = self.client().get_task(GetTaskRequest { r#ref: task.to_owned() }).await?;
         let task = Task::from(found.task.unwrap_or_default());
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_are_one_word() {
+    fn log_details_prefix_is_url_encoded() {
         let all = [("a b", "x,y=é"), ("com.x", "1")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(prefix(&escaped(&all.into())), "a+b=x%2Cy%3D%C3%A9,com.x=1 ");
     }

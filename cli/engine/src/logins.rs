@@ -23,12 +23,12 @@ pub struct Login {
     pub username: String,
     /// The password.
     pub password: String,
-    /// The registry; none: docker.io.
+    /// The registry; `None` means docker.io.
     #[serde(rename = "serveraddress")]
     pub server: Option<String>,
 }
 
-/// What a login did.
+/// The result of a login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedIn {
     /// The registry, as docker names it.
@@ -37,7 +37,7 @@ pub struct LoggedIn {
     pub file: Option<PathBuf>,
 }
 
-/// What a logout did.
+/// The result of a logout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoggedOut {
     /// The registry, as docker names it.
@@ -51,9 +51,9 @@ pub struct LoggedOut {
 /// # Errors
 /// The registry name is invalid, or a credentials file cannot be read.
 pub fn stored_login(server: Option<&str>, environment: &Environment) -> Result<Option<Login>> {
-    let kept = skep_image::stored_login(server, &CredentialFiles::for_environment(environment))?;
+    let stored = skep_image::stored_login(server, &CredentialFiles::for_environment(environment))?;
     let server = server.map(str::to_owned);
-    Ok(kept.map(|kept| Login { username: kept.username, password: kept.password, server }))
+    Ok(stored.map(|stored| Login { username: stored.username, password: stored.password, server }))
 }
 
 /// Verifies a username and password with a registry, and stores them.
@@ -71,7 +71,7 @@ pub async fn login(request: &Login, environment: &Environment) -> Result<LoggedI
 /// have them. Returns the registry, as Docker names it.
 ///
 /// # Errors
-/// [`crate::ErrorKind::Unauthenticated`] if the registry refuses them; `registries.conf` cannot be understood.
+/// [`crate::ErrorKind::Unauthenticated`] if the registry rejects the credentials; `registries.conf` is invalid.
 pub async fn check_login(request: &Login, environment: &Environment) -> Result<String> {
     let options = LoginOptions::for_environment(environment).map_err(PullError::Registries)?;
     Ok(skep_image::check_login(request.server.as_deref(), &request.username, &request.password, &options).await?)
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_forgotten_once() {
+    fn logout_removes_credentials_and_second_logout_removes_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("config.json");
         std::fs::write(&file, r#"{"auths":{"r.example":{"auth":"YTpi"}}}"#).unwrap();
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn who_logs_in_is_read_from_docker_s_json() {
+    fn login_request_is_parsed_from_docker_json() {
         let request: Login =
             serde_json::from_str(r#"{"username":"a","password":"b","serveraddress":"r.example"}"#).unwrap();
         assert_eq!((request.username.as_str(), request.password.as_str()), ("a", "b"));

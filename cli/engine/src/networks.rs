@@ -1,4 +1,4 @@
-//! Networks, of this machine and of the swarm alike: create, inspect, list, remove, prune.
+//! Creates, inspects, lists, removes and prunes local and swarm networks.
 
 mod diagnose;
 mod list;
@@ -48,17 +48,17 @@ impl Engine {
         }
         let name = request.name.as_str();
         let is_taken = if request.driver == "overlay" || request.scope.as_deref() == Some("swarm") {
-            let own = self
+            let local = self
                 .local_network_view_async(name)
                 .await
                 .ok()
                 .flatten()
                 .filter(is_local_scope)
                 .and_then(|view| view.definition);
-            own.is_some_and(|network| network.name == name && network.resolves_container_names())
+            local.is_some_and(|network| network.name == name && network.resolves_container_names())
         } else {
-            let asked = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
-            matches!(asked, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::swarm_network_to_list_entry(it).name == name))
+            let lookup = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
+            matches!(lookup, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|it| network::swarm_network_to_list_entry(it).name == name))
         };
         match is_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),
@@ -66,15 +66,15 @@ impl Engine {
         }
     }
 
-    /// Makes a network: an overlay in the swarm, a bridge on this machine. Returns its id.
+    /// Creates an overlay network in the swarm, or a bridge network on this host. Returns its ID.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken, or
     /// the swarm's error for an overlay.
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
         self.reject_duplicate_network_name(request).await?;
-        let (engine, asked) = (self.clone(), request.clone());
-        match run_blocking(move || engine.create_network_blocking(&asked)).await? {
+        let (engine, owned_request) = (self.clone(), request.clone());
+        match run_blocking(move || engine.create_network_blocking(&owned_request)).await? {
             Some(id) => Ok(id),
             None => self.create_overlay(request).await,
         }
@@ -94,14 +94,14 @@ impl Engine {
     /// # Errors
     /// As [`Self::create_network`].
     pub(crate) async fn migrate_network(&self, request: &CreateRequest) -> Result<String> {
-        let (engine, asked) = (self.clone(), request.clone());
-        match run_blocking(move || engine.create_local_network(&asked, true)).await? {
+        let (engine, owned_request) = (self.clone(), request.clone());
+        match run_blocking(move || engine.create_local_network(&owned_request, true)).await? {
             Some(id) => Ok(id),
             None => self.create_overlay(request).await,
         }
     }
 
-    fn create_local_network(&self, request: &CreateRequest, moves_here: bool) -> Result<Option<String>> {
+    fn create_local_network(&self, request: &CreateRequest, is_migration: bool) -> Result<Option<String>> {
         reject_unsupported_options(request)?;
         let driver = if request.driver.is_empty() { "bridge" } else { request.driver.as_str() };
         // A config-only network is always local: as in Docker, driver and scope are ignored.
@@ -117,13 +117,13 @@ impl Engine {
                  create --config-only and refer to them with --config-from, or use the overlay driver"
             ))),
             ("bridge" | "macvlan" | "ipvlan", _) => {
-                let spec = NetworkSpec { moves_here, ..to_local_spec(request, driver)? };
+                let spec = NetworkSpec { moves_here: is_migration, ..to_local_spec(request, driver)? };
                 // Its address pools would be ignored in silence.
                 skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
                 let runtime = self.runtime()?;
-                let made = runtime.net().create_network(&spec)?;
-                runtime.journal().network("create", &made);
-                Ok(Some(made.id.to_string()))
+                let created = runtime.net().create_network(&spec)?;
+                runtime.journal().network("create", &created);
+                Ok(Some(created.id.to_string()))
             }
             ("host" | "null" | "none", _) => {
                 Err(Error::new(ErrorKind::Forbidden, format!("only one instance of \"{driver}\" network is allowed")))
@@ -134,13 +134,13 @@ impl Engine {
         }
     }
 
-    /// Makes an overlay in the swarm. Returns its id.
+    /// Creates an overlay network in the swarm. Returns its ID.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], or the swarm's error.
     pub async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
-        let asked = to_overlay_request(request)?;
-        Ok(self.connect_to_local_agent().await?.create_network(asked).await?.network.unwrap_or_default().id)
+        let overlay_request = to_overlay_request(request)?;
+        Ok(self.connect_to_local_agent().await?.create_network(overlay_request).await?.network.unwrap_or_default().id)
     }
 
     /// Inspects a network, combining local and swarm state.
@@ -148,8 +148,8 @@ impl Engine {
     /// # Errors
     /// [`ErrorKind::NotFound`], or the network is not on this host and the swarm cannot be queried.
     pub async fn inspect_network(&self, name: &str) -> Result<Network> {
-        let (engine, asked) = (self.clone(), name.to_owned());
-        match run_blocking(move || engine.inspect_network_blocking(&asked)).await? {
+        let (engine, owned_name) = (self.clone(), name.to_owned());
+        match run_blocking(move || engine.inspect_network_blocking(&owned_name)).await? {
             Some(network) => Ok(network),
             None => self.inspect_overlay(name).await,
         }
@@ -185,11 +185,11 @@ impl Engine {
     pub async fn inspect_overlay(&self, name: &str) -> Result<Network> {
         match self.resolve_network(name).await {
             Ok(ResolvedNetwork::Machines(view)) => Ok(network::local_view_to_docker(&view)),
-            Ok(ResolvedNetwork::Swarms(answer)) => {
-                let id = answer.network.as_ref().map_or("", |network| &network.id);
-                Ok(network::swarm_network_to_docker(&answer, self.local_network_view_async(id).await?.as_ref()))
+            Ok(ResolvedNetwork::Swarms(response)) => {
+                let id = response.network.as_ref().map_or("", |network| &network.id);
+                Ok(network::swarm_network_to_docker(&response, self.local_network_view_async(id).await?.as_ref()))
             }
-            // A worker cannot ask, but knows what it carries.
+            // A worker cannot query the managers, but knows the networks that are set up on it.
             Err(error) => {
                 self.local_network_view_async(name).await?.map(|view| network::local_view_to_docker(&view)).ok_or(error)
             }
@@ -208,7 +208,7 @@ impl Engine {
             Err(error) if error.kind() == ErrorKind::BadArgument => {
                 let exact =
                     self.get_swarm_network(name.to_owned()).await.ok().filter(|it| matches_id_or_name(it, name));
-                return exact.map(|answer| ResolvedNetwork::Swarms(Box::new(answer))).ok_or(error);
+                return exact.map(|response| ResolvedNetwork::Swarms(Box::new(response))).ok_or(error);
             }
             local => local?.filter(is_local_scope),
         };
@@ -216,13 +216,13 @@ impl Engine {
             (Err(error), Some(view)) if error.kind() == ErrorKind::NotAManager && has_name(&view, name) => {
                 Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
-            (Ok(answer), Some(view)) if !matches_id_or_name(&answer, name) && has_name(&view, name) => {
+            (Ok(response), Some(view)) if !matches_id_or_name(&response, name) && has_name(&view, name) => {
                 Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
-            (Ok(answer), Some(_)) if !matches_id_or_name(&answer, name) => {
+            (Ok(response), Some(_)) if !matches_id_or_name(&response, name) => {
                 Err(Error::bad_argument(format!("network {name} is ambiguous (2 matches found based on ID prefix)")))
             }
-            (Ok(answer), _) => Ok(ResolvedNetwork::Swarms(Box::new(answer))),
+            (Ok(response), _) => Ok(ResolvedNetwork::Swarms(Box::new(response))),
             (Err(error), Some(view)) if error.kind() == ErrorKind::NotFound => {
                 Ok(ResolvedNetwork::Machines(Box::new(view)))
             }
@@ -232,8 +232,8 @@ impl Engine {
     }
 
     async fn local_network_view_async(&self, name: &str) -> Result<Option<NetworkView>> {
-        let (engine, asked) = (self.clone(), name.to_owned());
-        run_blocking(move || engine.local_network_view(&asked)).await
+        let (engine, owned_name) = (self.clone(), name.to_owned());
+        run_blocking(move || engine.local_network_view(&owned_name)).await
     }
 
     fn local_network_view(&self, name: &str) -> Result<Option<NetworkView>> {
@@ -255,9 +255,9 @@ impl Engine {
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
 pub(crate) fn to_overlay_request(request: &CreateRequest) -> Result<CreateNetworkRequest> {
     if request.enable_ipv4 == Some(false) {
-        let words =
+        let message =
             "IPv4 cannot be disabled in a Swarm scoped network: its IPv6 addresses are derived from the IPv4 ones";
-        return Err(Error::new(ErrorKind::NotSupported, words));
+        return Err(Error::new(ErrorKind::NotSupported, message));
     }
     let Pools { ipv4, ipv6 } = parse_address_pools(request)?;
     if ipv6.as_ref().is_some_and(|pool| Ipv6Pool { subnet: pool.subnet, ..Ipv6Pool::default() } != *pool) {
@@ -317,8 +317,8 @@ fn has_name(view: &NetworkView, name: &str) -> bool {
     view.definition.as_ref().is_some_and(|network| network.name == name)
 }
 
-fn matches_id_or_name(answer: &GetNetworkResponse, name: &str) -> bool {
-    let Some(network) = &answer.network else { return false };
+fn matches_id_or_name(response: &GetNetworkResponse, name: &str) -> bool {
+    let Some(network) = &response.network else { return false };
     network.id == name || network::swarm_network_to_list_entry(network).name == name
 }
 
@@ -353,8 +353,8 @@ struct Ipv4Pool {
     reserved: BTreeMap<String, Ipv4Addr>,
 }
 
-fn invalid_value_error(what: &str, text: &str) -> Error {
-    Error::bad_argument(format!("invalid {what} {text}"))
+fn invalid_value_error(field: &str, text: &str) -> Error {
+    Error::bad_argument(format!("invalid {field} {text}"))
 }
 
 fn non_empty(text: &Option<String>) -> Option<String> {
@@ -401,13 +401,13 @@ fn multiple_subnets_error(driver: &str) -> Error {
 
 /// Rejects a gateway, range or auxiliary address that has no subnet.
 fn reject_addresses_without_subnet(config: &IpamPool) -> Result<()> {
-    let homeless = [
+    let address_fields = [
         ("gateway", non_empty(&config.gateway).is_some()),
         ("range", non_empty(&config.ip_range).is_some()),
         ("aux-address", config.auxiliary_addresses.iter().flatten().next().is_some()),
     ];
-    match homeless.iter().find(|(_, is_given)| *is_given) {
-        Some((what, _)) => Err(Error::bad_argument(format!("no matching subnet for {what}"))),
+    match address_fields.iter().find(|(_, is_set)| *is_set) {
+        Some((field, _)) => Err(Error::bad_argument(format!("no matching subnet for {field}"))),
         None => Ok(()),
     }
 }
@@ -430,8 +430,8 @@ fn parse_ipv6_pool(subnet: Ipv6Net, config: &IpamPool) -> Result<Ipv6Pool> {
     })
 }
 
-fn parse_optional_field<T: FromStr>(what: &str, text: &Option<String>) -> Result<Option<T>> {
-    non_empty(text).map(|text| text.parse().map_err(|_| invalid_value_error(what, &text))).transpose()
+fn parse_optional_field<T: FromStr>(field: &str, text: &Option<String>) -> Result<Option<T>> {
+    non_empty(text).map(|text| text.parse().map_err(|_| invalid_value_error(field, &text))).transpose()
 }
 
 /// Parses auxiliary addresses, keyed by name.
@@ -492,20 +492,20 @@ mod tests {
     }
 
     #[test]
-    fn overlays_are_the_swarms_to_make() {
+    fn local_network_create_defers_overlay_and_rejects_host_or_unknown_driver() {
         let (root, run_root) = ("/nowhere/root".into(), "/nowhere/run".into());
         let engine = Engine::new(skep_runtime::Roots { root, run_root, cgroup_parent: "/skep".to_owned() });
-        let begun = |driver: &str| {
+        let create = |driver: &str| {
             let request = CreateRequest { name: "n".to_owned(), driver: driver.to_owned(), ..CreateRequest::default() };
             engine.create_network_blocking(&request)
         };
-        assert_eq!(begun("overlay").unwrap(), None);
-        assert_eq!(begun("host").unwrap_err().kind(), ErrorKind::Forbidden);
-        assert_eq!(begun("vxlan").unwrap_err().kind(), ErrorKind::NotFound);
+        assert_eq!(create("overlay").unwrap(), None);
+        assert_eq!(create("host").unwrap_err().kind(), ErrorKind::Forbidden);
+        assert_eq!(create("vxlan").unwrap_err().kind(), ErrorKind::NotFound);
     }
 
     #[test]
-    fn reads_a_bridge() {
+    fn bridge_network_request_parses_subnet_gateway_and_ipv6_only() {
         let spec =
             read_bridge(r#"{"Name":"n","IPAM":{"Config":[{"Subnet":"10.9.0.0/24","Gateway":"10.9.0.1"}]}}"#).unwrap();
         assert_eq!(spec.subnet.map(|subnet| subnet.to_string()).as_deref(), Some("10.9.0.0/24"));
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn each_subnet_has_its_own_gateway_and_range() {
+    fn network_create_parses_gateway_and_ip_range_per_subnet() {
         let body = r#"{"Name":"n","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.9.0.0/24","Gateway":"10.9.0.9"},{},
             {"Subnet":"10.8.0.0/24","IPRange":"10.8.0.128/25","AuxiliaryAddresses":{"router":"10.8.0.7"}}]}}"#;
         let pools = parse_address_pools(&serde_json::from_str(body).unwrap()).unwrap();
@@ -527,8 +527,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_network_cannot_have_is_refused() {
-        for (body, words) in [
+    fn network_create_rejects_invalid_or_unsupported_options() {
+        for (body, expected) in [
             (r#"{"Name":"n","IPAM":{"Config":[{"Subnet":"fd00::/64"}]}}"#, "an IPv6 subnet is for networks with IPv6"),
             (r#"{"Name":"n","IPAM":{"Driver":"dhcp"}}"#, "IPAM.Driver is not supported: \"dhcp\""),
             (r#"{"Name":"n","IPAM":{"Options":{"a":"b"}}}"#, "IPAM option a is not supported"),
@@ -551,7 +551,7 @@ mod tests {
             (r#"{"Name":"n","Surprise":{"of":"theirs"}}"#, "Surprise is not supported"),
         ] {
             let error = read_bridge(body).unwrap_err().to_string();
-            assert!(error.contains(words), "{body}: {error}");
+            assert!(error.contains(expected), "{body}: {error}");
         }
         read_bridge(r#"{"Name":"n","Surprise":{"of":""},"ConfigFrom":null,"IPAM":{"Driver":"default"}}"#).unwrap();
     }

@@ -26,7 +26,7 @@ const UPDATE_ATTEMPTS_MAX: usize = 6;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ListNodes {
-    /// `id`, `label` (of the machine), `membership`, `name`, `node.label`, `role`.
+    /// `id`, `label` (engine labels), `membership`, `name`, `node.label`, `role`.
     pub filters: Filters,
 }
 
@@ -58,7 +58,7 @@ impl ListNodes {
     }
 }
 
-/// The part of a node's specification that an update changes; `None` leaves it.
+/// Changes to a node's specification; a `None` field stays unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeChange {
@@ -101,13 +101,13 @@ impl NodeChange {
     }
 }
 
-fn parse_role(word: &str) -> Result<NodeRole> {
-    NodeRole::of_word(&word.to_ascii_lowercase())
-        .ok_or_else(|| Error::bad_argument(format!("invalid role {word:?}, only worker and manager are supported")))
+fn parse_role(role: &str) -> Result<NodeRole> {
+    NodeRole::of_word(&role.to_ascii_lowercase())
+        .ok_or_else(|| Error::bad_argument(format!("invalid role {role:?}, only worker and manager are supported")))
 }
 
 impl Swarm {
-    /// One node; `self` is this one.
+    /// Inspects a node; the name `self` means the local node.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::NotAManager`].
@@ -126,8 +126,8 @@ impl Swarm {
     /// The agent does not answer.
     pub(crate) async fn resolve_self_node_names(&self, names: &[String]) -> Result<Vec<String>> {
         let mut refs = names.to_vec();
-        for own in refs.iter_mut().filter(|name| *name == "self") {
-            *own = self.info().await?.node_id;
+        for self_ref in refs.iter_mut().filter(|name| *name == "self") {
+            *self_ref = self.info().await?.node_id;
         }
         Ok(refs)
     }
@@ -146,7 +146,7 @@ impl Swarm {
         Ok(nodes)
     }
 
-    /// Replaces a node's specification, if it is still of the version that the caller has seen.
+    /// Replaces a node's specification, provided that the node is still at `version`.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`], [`ErrorKind::BadArgument`], [`ErrorKind::OutOfSequence`] for an older version.
@@ -201,8 +201,8 @@ impl Swarm {
 /// A node as docker's JSON.
 fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
     let meta = node.meta.unwrap_or_default();
-    let wanted = node.spec.clone().unwrap_or_default();
-    let annotations = wanted.annotations.clone().unwrap_or_default();
+    let node_spec = node.spec.clone().unwrap_or_default();
+    let annotations = node_spec.annotations.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
     let platform = description.platform.clone().unwrap_or_default();
     let resources = description.resources.clone().unwrap_or_default();
@@ -215,8 +215,8 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
         spec: docker::NodeSpec {
             name: Some(annotations.name),
             labels: Some(annotations.labels),
-            role: Some(wanted.desired_role().word().to_owned()),
-            availability: Some(wanted.availability().word().to_owned()),
+            role: Some(node_spec.desired_role().word().to_owned()),
+            availability: Some(node_spec.availability().word().to_owned()),
             ..docker::NodeSpec::default()
         },
         description: docker::NodeDescription {
@@ -245,7 +245,7 @@ fn to_docker_node(node: &Node, root: &RootCa) -> docker::Node {
             leader: manager.leader.then_some(true),
             reachability: Some(manager.reachability().word().to_owned()),
             addr: Some(manager.addr.clone()),
-            trouble: Some(manager.trouble.clone()).filter(|trouble| !trouble.is_empty()),
+            trouble: Some(manager.trouble.clone()).filter(|error| !error.is_empty()),
         }),
     }
 }
@@ -288,11 +288,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_of_a_node_is_shown() {
-        let asked = serde_json::json!({"Name": "", "Labels": {"dc": "1"}, "Role": "manager", "Availability": "drain"});
-        let request: docker::NodeSpec = serde_json::from_value(asked.clone()).unwrap();
+    fn node_spec_round_trips_and_invalid_fields_are_rejected() {
+        let body = serde_json::json!({"Name": "", "Labels": {"dc": "1"}, "Role": "manager", "Availability": "drain"});
+        let request: docker::NodeSpec = serde_json::from_value(body.clone()).unwrap();
         let node = Node { spec: Some(from_docker_spec(&request).unwrap()), ..Node::default() };
-        assert_eq!(serde_json::to_value(to_docker_node(&node, &RootCa::default()).spec).unwrap(), asked);
+        assert_eq!(serde_json::to_value(to_docker_node(&node, &RootCa::default()).spec).unwrap(), body);
         for role in [Some("boss".to_owned()), None] {
             let wrong = docker::NodeSpec { role, ..request.clone() };
             assert_eq!(from_docker_spec(&wrong).unwrap_err().kind(), ErrorKind::BadArgument);
@@ -302,11 +302,11 @@ mod tests {
     }
 
     #[test]
-    fn only_leaders_say_so() {
+    fn node_json_omits_leader_key_for_followers() {
         let status = ManagerStatus { leader: false, addr: "a".to_owned(), ..ManagerStatus::default() };
         let node = Node { manager_status: Some(status), ..Node::default() };
-        let shown = serde_json::to_value(to_docker_node(&node, &RootCa::default()).manager_status).unwrap();
-        assert_eq!(shown, serde_json::json!({"Reachability": "unknown", "Addr": "a"}));
+        let status_json = serde_json::to_value(to_docker_node(&node, &RootCa::default()).manager_status).unwrap();
+        assert_eq!(status_json, serde_json::json!({"Reachability": "unknown", "Addr": "a"}));
     }
 
     fn listed(filters: &[(&str, &str)]) -> Result<bool> {
@@ -325,8 +325,8 @@ mod tests {
     }
 
     #[test]
-    fn filters_narrow_a_list() {
-        for (filters, wanted) in [
+    fn node_list_filters_select_matching_nodes() {
+        for (filters, expected) in [
             (vec![], true),
             (vec![("id", "abc")], true),
             (vec![("id", "bc")], false),
@@ -341,34 +341,34 @@ mod tests {
             (vec![("node.label", "zone=b")], false),
             (vec![("label", "zone")], false),
         ] {
-            assert_eq!(listed(&filters).unwrap(), wanted, "{filters:?}");
+            assert_eq!(listed(&filters).unwrap(), expected, "{filters:?}");
         }
     }
 
     #[test]
-    fn filters_that_cannot_be_read_are_refused() {
-        for (key, value, words) in [
+    fn invalid_node_list_filters_are_rejected() {
+        for (key, value, expected) in [
             ("role", "boss", "invalid role filter: 'boss'"),
             ("membership", "maybe", "invalid membership filter: 'maybe'"),
             ("state", "ready", "invalid filter 'state'"),
         ] {
             let refused = listed(&[(key, value)]).unwrap_err();
-            assert_eq!((refused.to_string().as_str(), refused.kind()), (words, ErrorKind::BadArgument));
+            assert_eq!((refused.to_string().as_str(), refused.kind()), (expected, ErrorKind::BadArgument));
         }
     }
 
     #[test]
-    fn a_change_leaves_what_it_does_not_name() {
+    fn node_update_preserves_unspecified_fields() {
         let labels = |keys: &[&str]| keys.iter().map(|key| ((*key).to_owned(), String::new())).collect();
-        let seen = docker::NodeSpec {
+        let original = docker::NodeSpec {
             role: Some("worker".to_owned()),
             availability: Some("active".to_owned()),
             labels: Some(labels(&["a", "b"])),
             ..docker::NodeSpec::default()
         };
-        let mut changed = seen.clone();
+        let mut changed = original.clone();
         NodeChange::default().apply_to_spec(&mut changed).unwrap();
-        assert_eq!(changed, seen);
+        assert_eq!(changed, original);
         let change = NodeChange {
             availability: Some("drain".to_owned()),
             labels_added: labels(&["c"]),
@@ -377,12 +377,12 @@ mod tests {
         };
         change.check().unwrap();
         change.apply_to_spec(&mut changed).unwrap();
-        assert_eq!((changed.role, changed.labels), (seen.role, Some(labels(&["b", "c"]))));
+        assert_eq!((changed.role, changed.labels), (original.role, Some(labels(&["b", "c"]))));
         assert_eq!(changed.availability.as_deref(), Some("drain"));
     }
 
     #[test]
-    fn a_change_that_cannot_be_is_refused() {
+    fn node_update_rejects_missing_label_and_invalid_role_or_availability() {
         let missing = NodeChange { labels_removed: vec!["x".to_owned()], ..NodeChange::default() };
         let error = missing.apply_to_spec(&mut docker::NodeSpec::default()).unwrap_err();
         assert_eq!(error.to_string(), "key x doesn't exist in node's labels");
@@ -396,8 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn a_request_may_say_again_which_node_it_is_for() {
-        let asked = serde_json::json!({"Id": "n1", "Version": 9, "Role": "worker", "Availability": "drain"});
-        assert_eq!(from_docker_spec(&serde_json::from_value(asked).unwrap()).unwrap().availability().word(), "drain");
+    fn node_update_body_may_repeat_id_and_version() {
+        let body = serde_json::json!({"Id": "n1", "Version": 9, "Role": "worker", "Availability": "drain"});
+        assert_eq!(from_docker_spec(&serde_json::from_value(body).unwrap()).unwrap().availability().word(), "drain");
     }
 }

@@ -14,13 +14,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The managers' rejection, or the last error if there is no leader for a long time.
 pub(crate) async fn retry_request<T, F: Future<Output = Result<T, Error>>>(
     mut error: Error,
-    ask: impl Fn() -> F,
+    send_request: impl Fn() -> F,
 ) -> Result<T, Error> {
     for _ in 0..RETRY_ATTEMPTS {
         tracing::debug!(%error, "asking again");
-        match ask().await {
+        match send_request().await {
             Err(refused) if refused.is_retryable() => error = refused,
-            answered => return answered,
+            result => return result,
         }
         tokio::time::sleep(skep_common::waiting::scaled(RETRY_DELAY)).await;
     }

@@ -39,7 +39,7 @@ struct Tarball {
 /// A skep binary in memory.
 #[derive(Debug, Clone)]
 pub struct Binary {
-    /// The file.
+    /// The file's contents.
     pub content: Bytes,
     /// Its SHA-256, in hexadecimal.
     pub sha256: String,

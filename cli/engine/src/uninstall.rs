@@ -166,8 +166,8 @@ mod tests {
             fs::write(disk.join(name), "").unwrap();
         }
         std::os::unix::fs::symlink(&disk, &root).unwrap();
-        let kept = remove_skep_directory_entries(&root.join(""), DATA_ENTRIES).unwrap();
-        assert_eq!(kept, ["docker", "events", "swarm.snapshot", "volumes.bak"].map(|name| disk.join(name)));
-        assert_eq!(sorted_directory_entries(&disk), kept);
+        let retained = remove_skep_directory_entries(&root.join(""), DATA_ENTRIES).unwrap();
+        assert_eq!(retained, ["docker", "events", "swarm.snapshot", "volumes.bak"].map(|name| disk.join(name)));
+        assert_eq!(sorted_directory_entries(&disk), retained);
     }
 }

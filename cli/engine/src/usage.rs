@@ -32,13 +32,13 @@ impl Kind {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    pub fn of_word(word: &str) -> Result<Self> {
-        match word {
+    pub fn of_word(name: &str) -> Result<Self> {
+        match name {
             "image" => Ok(Self::Image),
             "container" => Ok(Self::Container),
             "volume" => Ok(Self::Volume),
             "build-cache" => Ok(Self::BuildCache),
-            _ => Err(Error::bad_argument(format!("unknown object type: {word}"))),
+            _ => Err(Error::bad_argument(format!("unknown object type: {name}"))),
         }
     }
 
@@ -66,7 +66,7 @@ impl Kind {
     }
 }
 
-/// The sums of a kind; sizes in bytes.
+/// Totals for one kind of object; sizes are in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Totals {
@@ -117,12 +117,16 @@ fn container_totals(containers: &[Summary]) -> Totals {
 }
 
 fn volume_totals(usage: &DiskUsage) -> Totals {
-    let known = usage.volumes.iter().filter_map(|volume| volume.usage_data);
+    let measured = usage.volumes.iter().filter_map(|volume| volume.usage_data);
     let size = |unused: bool| -> i64 {
-        known.clone().filter(|usage| usage.size >= 0 && (!unused || usage.ref_count == 0)).map(|usage| usage.size).sum()
+        measured
+            .clone()
+            .filter(|usage| usage.size >= 0 && (!unused || usage.ref_count == 0))
+            .map(|usage| usage.size)
+            .sum()
     };
     Totals {
-        active: known.clone().filter(|usage| usage.ref_count > 0).count(),
+        active: measured.clone().filter(|usage| usage.ref_count > 0).count(),
         total: usage.volumes.len(),
         reclaimable: size(true),
         size: size(false),
@@ -135,12 +139,12 @@ impl Engine {
     /// # Errors
     /// One of them cannot be read.
     pub fn disk_usage(&self, kinds: &[Kind]) -> Result<DiskUsage> {
-        let wants = |kind| kinds.contains(&kind);
+        let includes = |kind| kinds.contains(&kind);
         let mut usage = DiskUsage::default();
         // Containers are always listed, because volumes report how many use them.
-        let listed = ListContainers { all: true, size: wants(Kind::Container), ..ListContainers::default() };
+        let listed = ListContainers { all: true, size: includes(Kind::Container), ..ListContainers::default() };
         let containers = self.list_containers(&listed)?;
-        if wants(Kind::Image) {
+        if includes(Kind::Image) {
             let mut images = self.runtime()?.images().list()?;
             usage.layers_size = Layers::from_images(&images).total_size();
             images.retain(|image| containers.iter().any(|container| container.image_id == image.id.to_string()));
@@ -148,13 +152,13 @@ impl Engine {
             let listed = ListImages { shared_size: true, containers: true, ..ListImages::default() };
             usage.images = self.list_images(&listed)?;
         }
-        if wants(Kind::Volume) {
+        if includes(Kind::Volume) {
             usage.volumes = self.list_volumes_with_usage(&containers)?;
         }
-        if wants(Kind::BuildCache) {
+        if includes(Kind::BuildCache) {
             usage.build_cache = self.build_cache_usage().into_iter().collect();
         }
-        if wants(Kind::Container) {
+        if includes(Kind::Container) {
             usage.containers = containers;
         }
         Ok(usage)

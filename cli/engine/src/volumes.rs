@@ -27,7 +27,7 @@ pub struct PruneVolumes {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PrunedVolumes {
-    /// Names.
+    /// Names of the removed volumes.
     pub volumes_deleted: Vec<String>,
     /// Bytes reclaimed.
     pub space_reclaimed: u64,
@@ -64,7 +64,7 @@ impl Engine {
         Ok(to_docker_volume(&self.runtime()?.volumes().create(name, &labels, &options)?))
     }
 
-    /// One volume.
+    /// Inspects a volume.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].
@@ -81,13 +81,14 @@ impl Engine {
         filters.reject_unknown_keys(&["dangling", "driver", "label", "name"])?;
         let (dangling, names) = (filters.flag("dangling")?, filters.names("name")?);
         let used = if dangling.is_some() { self.volumes_of_containers()? } else { BTreeSet::new() };
-        let wanted = |volume: &Volume| {
+        let matches_filters = |volume: &Volume| {
             filters.all_labels_match("label", &docker_labels(volume))
                 && names.has(&volume.name)
                 && filters.any_value_matches("driver", |driver| driver == "local")
                 && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
         };
-        let volumes = runtime.volumes().list()?.iter().filter(|volume| wanted(volume)).map(to_docker_volume).collect();
+        let volumes =
+            runtime.volumes().list()?.iter().filter(|volume| matches_filters(volume)).map(to_docker_volume).collect();
         Ok(docker::List { volumes, warnings: None })
     }
 
@@ -138,20 +139,21 @@ impl Engine {
     pub(crate) fn describe_kept_volumes(
         &self,
         request: &PruneVolumes,
-        spared: &BTreeSet<String>,
+        protected: &BTreeSet<String>,
     ) -> Result<Vec<String>> {
         let (all, used) = (request.includes_named_volumes()?, self.volumes_of_containers()?);
         let mut volumes = self.runtime()?.volumes().list()?;
         volumes.retain(|volume| request.selects(volume, all) && !used.contains(&volume.name));
         let note = |volume: &Volume| {
-            Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, spared)?))
+            Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, protected)?))
         };
         Ok(volumes.iter().filter_map(note).collect())
     }
 
-    fn reason_to_keep(&self, volume: &Volume, spared: &BTreeSet<String>) -> Option<String> {
+    fn reason_to_keep(&self, volume: &Volume, protected: &BTreeSet<String>) -> Option<String> {
         let mark = prune_protection(volume).unwrap_or_else(|error| error.to_string());
-        let is_spared = || spared.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
+        let is_spared =
+            || protected.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
         Some(mark).filter(|mark| !mark.is_empty() && self.is_in_swarm()).or_else(is_spared)
     }
 
@@ -164,16 +166,16 @@ impl Engine {
         Ok(names.collect())
     }
 
-    /// As [`Self::prune_volumes`], but keeps the volumes in `spared`, and any that are created meanwhile.
+    /// As [`Self::prune_volumes`], but keeps the volumes in `protected`, and any that are created meanwhile.
     pub(crate) fn prune_volumes_except(
         &self,
         request: &PruneVolumes,
-        spared: &BTreeSet<String>,
+        protected: &BTreeSet<String>,
     ) -> Result<PrunedVolumes> {
         let all = request.includes_named_volumes()?;
         let runtime = self.runtime()?;
         let is_selected =
-            |volume: &Volume| request.selects(volume, all) && self.reason_to_keep(volume, spared).is_none();
+            |volume: &Volume| request.selects(volume, all) && self.reason_to_keep(volume, protected).is_none();
         let selected = runtime.volumes().list()?.into_iter().filter(is_selected);
         let sizes: BTreeMap<String, u64> =
             selected.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();
@@ -213,8 +215,8 @@ mod tests {
     fn only_anonymous_volumes_have_dockers_label() {
         for anonymous in [true, false] {
             let (name, created, labels, options, mountpoint) = Default::default();
-            let shown = to_docker_volume(&Volume { name, created, labels, options, mountpoint, anonymous });
-            assert_eq!(shown.labels.unwrap_or_default().contains_key(ANONYMOUS_LABEL), anonymous);
+            let converted = to_docker_volume(&Volume { name, created, labels, options, mountpoint, anonymous });
+            assert_eq!(converted.labels.unwrap_or_default().contains_key(ANONYMOUS_LABEL), anonymous);
         }
     }
 }

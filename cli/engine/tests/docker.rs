@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skep_engine::docker::{container, create, image, info, network, node, service, swarm, task, volume};
 
-/// Objects whose fields docker 20.10 writes in another order than API 1.50, of which skep has its order, or that skep
-/// has always written in its own: a field of each by which it is known.
+/// One identifying field of each object whose field order differs between Docker 20.10 and skep, which uses the order of API 1.50 or its
+/// own.
 const OTHER_ORDER: [&str; 5] = ["Healthcheck", "HairpinMode", "IPAMConfig", "Hard", "IPRange"];
 
 fn check<T: Serialize + DeserializeOwned>(name: &str) {
@@ -23,7 +23,7 @@ fn check<T: Serialize + DeserializeOwned>(name: &str) {
     same(name, &body, &written);
 }
 
-fn same(place: &str, body: &Value, written: &Value) {
+fn same(path: &str, body: &Value, written: &Value) {
     match (body, written) {
         (Value::Object(body), Value::Object(written)) => {
             let (mut before, mut after): (Vec<&str>, Vec<&str>) =
@@ -32,22 +32,22 @@ fn same(place: &str, body: &Value, written: &Value) {
                 before.sort_unstable();
                 after.sort_unstable();
             }
-            assert_eq!(before, after, "{place}");
+            assert_eq!(before, after, "{path}");
             for (key, value) in body {
-                same(&format!("{place}.{key}"), value, &written[key]);
+                same(&format!("{path}.{key}"), value, &written[key]);
             }
         }
         (Value::Array(body), Value::Array(written)) if body.len() == written.len() => {
             for (index, (body, written)) in body.iter().zip(written).enumerate() {
-                same(&format!("{place}[{index}]"), body, written);
+                same(&format!("{path}[{index}]"), body, written);
             }
         }
-        _ => assert_eq!(body, written, "{place}"),
+        _ => assert_eq!(body, written, "{path}"),
     }
 }
 
 #[test]
-fn containers() {
+fn docker_container_responses_round_trip() {
     for name in ["c1", "c2", "c2-size", "c3", "c4"] {
         check::<container::Container>(&format!("container-inspect-{name}.json"));
     }
@@ -57,7 +57,7 @@ fn containers() {
 }
 
 #[test]
-fn requests_for_containers() {
+fn docker_container_requests_round_trip() {
     for number in 1..=4 {
         check::<create::CreateRequest>(&format!("request-containers-create-{number}.json"));
     }
@@ -65,13 +65,13 @@ fn requests_for_containers() {
 }
 
 #[test]
-fn images() {
+fn docker_image_json_round_trips() {
     check::<image::Image>("image-inspect.json");
     check::<Vec<image::Summary>>("image-list.json");
 }
 
 #[test]
-fn networks() {
+fn docker_network_json_round_trips() {
     for name in ["app", "bridge", "mynet", "none"] {
         check::<network::Network>(&format!("network-inspect-{name}.json"));
     }
@@ -82,14 +82,14 @@ fn networks() {
 }
 
 #[test]
-fn volumes() {
+fn docker_volume_json_round_trips() {
     check::<volume::Volume>("volume-inspect.json");
     check::<volume::List>("volume-list.json");
     check::<volume::CreateRequest>("request-volumes-create.json");
 }
 
 #[test]
-fn services() {
+fn docker_service_responses_round_trip() {
     for name in ["s1", "s2", "s3", "j1"] {
         check::<service::Service>(&format!("service-inspect-{name}.json"));
     }
@@ -99,7 +99,7 @@ fn services() {
 }
 
 #[test]
-fn requests_for_services() {
+fn docker_service_requests_round_trip() {
     for number in 1..=4 {
         check::<service::ServiceSpec>(&format!("request-services-create-{number}.json"));
     }
@@ -109,26 +109,26 @@ fn requests_for_services() {
 }
 
 #[test]
-fn tasks() {
+fn docker_task_json_round_trips() {
     check::<task::Task>("task-inspect.json");
     check::<Vec<task::Task>>("task-list.json");
 }
 
 #[test]
-fn nodes() {
+fn docker_node_json_round_trips() {
     check::<Vec<node::Node>>("node-list.json");
     check::<node::NodeSpec>("request-nodes-ID-update.json");
 }
 
 #[test]
-fn the_swarm() {
+fn docker_swarm_json_round_trips() {
     check::<swarm::Swarm>("swarm-inspect.json");
     check::<swarm::InitRequest>("request-swarm-init.json");
     check::<swarm::SwarmSpec>("request-swarm-update.json");
 }
 
 #[test]
-fn the_machine() {
+fn docker_info_and_version_json_round_trip() {
     check::<info::Info>("info.json");
     check::<info::Info>("info-swarm.json");
     check::<info::Version>("version.json");

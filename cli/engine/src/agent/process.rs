@@ -24,8 +24,14 @@ pub(super) fn list_threads(pid: i32) -> Vec<Thread> {
         let id = entry.file_name().to_str()?.parse().ok()?;
         let read = |name: &str| read_proc(&format!("{pid}/task/{id}/{name}"));
         let stat = ProcessStat::parse(&read("stat"))?;
-        let processor_ticks = stat.user_ticks + stat.system_ticks;
-        Some(Thread { id, name: read("comm"), state: stat.state, processor_ticks, kernel_function: read("wchan") })
+        let cpu_ticks = stat.user_ticks + stat.system_ticks;
+        Some(Thread {
+            id,
+            name: read("comm"),
+            state: stat.state,
+            processor_ticks: cpu_ticks,
+            kernel_function: read("wchan"),
+        })
     });
     threads.collect()
 }

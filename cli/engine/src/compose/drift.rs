@@ -15,29 +15,29 @@ use crate::networks::BRIDGE_OPTION;
 const TOOL_LABEL_PREFIX: &str = "com.docker.";
 
 /// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
-pub(crate) fn network_drift_warning(asked: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
+pub(crate) fn network_drift_warning(desired: &CreateRequest, present: &Network, remedy: &str) -> Option<String> {
     // A network gets these options automatically if its definition omits them.
-    let is_given = |name: &str, is_asked: bool| !is_asked && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
+    let is_automatic = |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
     let settings = [
-        ("driver", asked.driver != present.driver),
-        ("driver_opts", maps_differ(asked.options.as_ref(), present.options.as_ref(), is_given)),
-        ("ipam", asked.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &present.ipam))),
-        ("enable_ipv4", asked.enable_ipv4.unwrap_or(true) != present.enable_ipv4.unwrap_or(true)),
-        ("enable_ipv6", asked.enable_ipv6.flatten().unwrap_or_default() != present.enable_ipv6),
-        ("internal", asked.internal != present.internal),
+        ("driver", desired.driver != present.driver),
+        ("driver_opts", maps_differ(desired.options.as_ref(), present.options.as_ref(), is_automatic)),
+        ("ipam", desired.ipam.as_ref().is_some_and(|ipam| ipam_differs(ipam, &present.ipam))),
+        ("enable_ipv4", desired.enable_ipv4.unwrap_or(true) != present.enable_ipv4.unwrap_or(true)),
+        ("enable_ipv6", desired.enable_ipv6.flatten().unwrap_or_default() != present.enable_ipv6),
+        ("internal", desired.internal != present.internal),
         // Any container on the host can join a local network anyway.
-        ("attachable", present.scope == "swarm" && asked.attachable != present.attachable),
-        ("labels", maps_differ(asked.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
+        ("attachable", present.scope == "swarm" && desired.attachable != present.attachable),
+        ("labels", maps_differ(desired.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
     ];
     format_drift_warning("network", &present.name, &settings, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
-pub(crate) fn volume_drift_warning(asked: &volume::CreateRequest, present: &Volume, remedy: &str) -> Option<String> {
+pub(crate) fn volume_drift_warning(desired: &volume::CreateRequest, present: &Volume, remedy: &str) -> Option<String> {
     let settings = [
-        ("driver", asked.driver.as_ref().is_some_and(|driver| *driver != present.driver)),
-        ("driver_opts", maps_differ(asked.driver_opts.as_ref(), present.options.as_ref(), |_, _| false)),
-        ("labels", maps_differ(asked.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
+        ("driver", desired.driver.as_ref().is_some_and(|driver| *driver != present.driver)),
+        ("driver_opts", maps_differ(desired.driver_opts.as_ref(), present.options.as_ref(), |_, _| false)),
+        ("labels", maps_differ(desired.labels.as_ref(), present.labels.as_ref(), is_tool_label)),
     ];
     format_drift_warning("volume", &present.name, &settings, remedy)
 }
@@ -53,25 +53,25 @@ fn is_tool_label(label: &str, _: bool) -> bool {
 }
 
 /// Whether two maps differ, ignoring the keys for which `is_left_out(key, is_requested)` holds.
-fn maps_differ(asked: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
+fn maps_differ(desired: Option<&Texts>, present: Option<&Texts>, is_left_out: impl Fn(&str, bool) -> bool) -> bool {
     let text = |texts: Option<&Texts>, name: &str| texts.and_then(|texts| texts.get(name)).cloned();
-    let mut names = asked.into_iter().chain(present).flat_map(BTreeMap::keys);
+    let mut names = desired.into_iter().chain(present).flat_map(BTreeMap::keys);
     names.any(|name| {
-        let wanted = text(asked, name);
-        !is_left_out(name, wanted.is_some()) && wanted != text(present, name)
+        let desired_value = text(desired, name);
+        !is_left_out(name, desired_value.is_some()) && desired_value != text(present, name)
     })
 }
 
 /// Whether a network's addresses differ from the requested ones. Unspecified values match anything.
-fn ipam_differs(asked: &Ipam, present: &Ipam) -> bool {
-    let (asked, present) = (pools_by_subnet(asked), pools_by_subnet(present));
+fn ipam_differs(desired: &Ipam, present: &Ipam) -> bool {
+    let (desired, present) = (pools_by_subnet(desired), pools_by_subnet(present));
     let is_ipv6 = |subnet: &str| subnet.contains(':');
-    let is_open = |subnet: &str| !asked.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
+    let is_open = |subnet: &str| !desired.keys().any(|other| is_ipv6(other) == is_ipv6(subnet));
     let exists = |subnet: &str, pool: &IpamConfig| {
         present.iter().any(|(other, present)| subnet_matches(subnet, other) && !pool_differs(pool, present))
     };
-    asked.iter().any(|(subnet, pool)| !exists(subnet, pool))
-        || present.keys().any(|subnet| !asked.keys().any(|other| subnet_matches(other, subnet)) && !is_open(subnet))
+    desired.iter().any(|(subnet, pool)| !exists(subnet, pool))
+        || present.keys().any(|subnet| !desired.keys().any(|other| subnet_matches(other, subnet)) && !is_open(subnet))
 }
 
 /// An unspecified address, as in `0.0.0.0/24`, requests any subnet of that size.
@@ -88,14 +88,16 @@ fn pools_by_subnet(ipam: &Ipam) -> BTreeMap<String, &IpamConfig> {
     all.filter_map(|pool| Some((canonical_address(pool.subnet.as_deref()?), pool))).collect()
 }
 
-fn pool_differs(asked: &IpamConfig, present: &IpamConfig) -> bool {
-    let is_other = |asked: Option<&String>, present: Option<&String>| {
-        asked.is_some_and(|asked| present.is_none_or(|present| canonical_address(asked) != canonical_address(present)))
+fn pool_differs(desired: &IpamConfig, present: &IpamConfig) -> bool {
+    let is_other = |desired: Option<&String>, present: Option<&String>| {
+        desired.is_some_and(|desired| {
+            present.is_none_or(|present| canonical_address(desired) != canonical_address(present))
+        })
     };
     let reserved = present.auxiliary_addresses.as_ref();
-    is_other(asked.gateway.as_ref(), present.gateway.as_ref())
-        || is_other(asked.ip_range.as_ref(), present.ip_range.as_ref())
-        || asked
+    is_other(desired.gateway.as_ref(), present.gateway.as_ref())
+        || is_other(desired.ip_range.as_ref(), present.ip_range.as_ref())
+        || desired
             .auxiliary_addresses
             .iter()
             .flatten()
@@ -115,7 +117,7 @@ mod tests {
     use crate::compose::fixture::project;
     use crate::compose::shared;
 
-    fn asked(settings: &str) -> CreateRequest {
+    fn network_request(settings: &str) -> CreateRequest {
         let text =
             format!("services: {{a: {{image: a, networks: [n]}}}}\nnetworks:\n  n: {{labels: {{a: b}}, {settings}}}\n");
         let project = project(&text);
@@ -123,30 +125,31 @@ mod tests {
         shared::to_network_request(network, network.labels.clone(), "overlay")
     }
 
-    /// The swarm's network that was asked for.
-    fn made(asked: &CreateRequest) -> Network {
-        let given = [(VXLAN_OPTION, "4097")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+    /// The network that the swarm would create for `request`.
+    fn created_network(request: &CreateRequest) -> Network {
+        let automatic = [(VXLAN_OPTION, "4097")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let by_tools = [("com.docker.stack.namespace".to_owned(), "app".to_owned())];
         Network {
-            name: asked.name.clone(),
+            name: request.name.clone(),
             scope: "swarm".to_owned(),
-            driver: asked.driver.clone(),
-            enable_ipv6: asked.enable_ipv6.flatten().unwrap_or_default(),
-            ipam: asked.ipam.clone().unwrap(),
-            options: Some(asked.options.clone().into_iter().flatten().chain(given).collect()),
-            labels: Some(asked.labels.clone().into_iter().flatten().chain(by_tools).collect()),
+            driver: request.driver.clone(),
+            enable_ipv6: request.enable_ipv6.flatten().unwrap_or_default(),
+            ipam: request.ipam.clone().unwrap(),
+            options: Some(request.options.clone().into_iter().flatten().chain(automatic).collect()),
+            labels: Some(request.labels.clone().into_iter().flatten().chain(by_tools).collect()),
             ..Network::default()
         }
     }
 
     #[test]
-    fn whatever_differs_of_a_network_is_named() {
+    fn network_drift_warning_names_each_differing_setting() {
         let before = "ipam: {config: [{subnet: 10.9.0.0/24, gateway: 10.9.0.1}]}, driver_opts: {encrypted: \"\"}";
-        let present = made(&asked(before));
-        let told = |settings: &str| network_drift_warning(&asked(settings), &present, "give it another name");
-        assert_eq!(told(before), None);
-        assert_eq!(told("driver_opts: {encrypted: \"\"}"), None, "its addresses may be any");
-        assert_eq!(told(&before.replace("10.9.0.0", "0.0.0.0")), None);
+        let present = created_network(&network_request(before));
+        let warning_for =
+            |settings: &str| network_drift_warning(&network_request(settings), &present, "give it another name");
+        assert_eq!(warning_for(before), None);
+        assert_eq!(warning_for("driver_opts: {encrypted: \"\"}"), None, "its addresses may be any");
+        assert_eq!(warning_for(&before.replace("10.9.0.0", "0.0.0.0")), None);
         for (settings, others) in [
             (before.replace("10.9.0.0/24", "0.0.0.0/25"), "ipam"),
             (before.replace("10.9.0.0", "10.8.0.0").replace("10.9.0.1", "10.8.0.1"), "ipam"),
@@ -155,20 +158,20 @@ mod tests {
             (format!("{before}, enable_ipv6: true, internal: true"), "enable_ipv6, internal"),
             (format!("{before}, attachable: true, driver: macvlan"), "driver, attachable"),
         ] {
-            let words = told(&settings).unwrap_or_default();
-            assert!(words.contains(&format!("({others}): give it another name")), "{settings}: {words}");
+            let message = warning_for(&settings).unwrap_or_default();
+            assert!(message.contains(&format!("({others}): give it another name")), "{settings}: {message}");
         }
-        let relabelled = CreateRequest { labels: None, ..asked(before) };
+        let relabelled = CreateRequest { labels: None, ..network_request(before) };
         assert!(network_drift_warning(&relabelled, &present, "").unwrap().contains("(labels)"));
     }
 
     #[test]
-    fn a_volume_is_what_it_was_made_with() {
+    fn volume_drift_warning_reports_changed_driver_options() {
         let texts = |value: &str| Some(Texts::from([("type".to_owned(), value.to_owned())]));
         let present = Volume { driver: "local".to_owned(), options: texts("nfs"), ..Volume::default() };
-        let asked =
+        let request =
             |value: &str| volume::CreateRequest { driver_opts: texts(value), ..volume::CreateRequest::default() };
-        assert_eq!(volume_drift_warning(&asked("nfs"), &present, ""), None);
-        assert!(volume_drift_warning(&asked("tmpfs"), &present, "").unwrap().contains("(driver_opts)"));
+        assert_eq!(volume_drift_warning(&request("nfs"), &present, ""), None);
+        assert!(volume_drift_warning(&request("tmpfs"), &present, "").unwrap().contains("(driver_opts)"));
     }
 }

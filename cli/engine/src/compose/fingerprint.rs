@@ -106,7 +106,7 @@ mod tests {
     use crate::compose::fixture::project;
 
     #[test]
-    fn the_hash_changes_only_with_what_a_container_is_made_of() {
+    fn compose_config_hash_depends_only_on_container_settings() {
         let hash = |file: &str, keys: &str| {
             let text = format!(
                 "services:\n  db: {{image: a}}\n  web: {{image: a, configs: [{{source: c, {file}}}], {keys}}}\nconfigs: {{c: {{content: a}}}}"

@@ -14,7 +14,7 @@ use crate::error::Result;
 const EVERY_KEY: &str = include_str!("../../../compose/tests/every_key.yaml");
 
 /// A project's conversion result, in any text form, and its warnings.
-pub(crate) type Asked = (String, Vec<String>);
+pub(crate) type RecordedCall = (String, Vec<String>);
 
 /// The project `app`, of one file with this text.
 pub(crate) fn project(text: &str) -> Project {
@@ -52,7 +52,7 @@ fn loaded(text: &str) -> Result<Loaded, String> {
 /// The lines of [`EVERY_KEY`] without the keys that `convert` refuses. Each refusal must name its line.
 pub(crate) fn accepted_keys(convert: impl Fn(&Project) -> Result<()>) -> Vec<&'static str> {
     let mut lines: Vec<&str> = EVERY_KEY.lines().collect();
-    // None is unknown.
+    // Check that the loader accepts every key.
     project(EVERY_KEY);
     while let Err(message) =
         loaded(&lines.join("\n")).and_then(|it| convert(&it.project).map_err(|error| error.to_string()))
@@ -64,48 +64,48 @@ pub(crate) fn accepted_keys(convert: impl Fn(&Project) -> Result<()>) -> Vec<&'s
     lines
 }
 
-/// The specification keys that `ask` silently ignores: removing them changes neither the result nor the warnings.
-pub(crate) fn dropped(ask: impl Fn(&Project) -> Result<Asked>) -> Vec<String> {
-    let lines = accepted_keys(|project| ask(project).map(drop));
-    let ask = |lines: &[&str]| -> Result<Asked, String> {
+/// The specification keys that `convert` silently ignores: removing them changes neither the result nor the warnings.
+pub(crate) fn dropped(convert: impl Fn(&Project) -> Result<RecordedCall>) -> Vec<String> {
+    let lines = accepted_keys(|project| convert(project).map(drop));
+    let convert = |lines: &[&str]| -> Result<RecordedCall, String> {
         let Loaded { project, warnings } = loaded(&lines.join("\n"))?;
-        let (asked, more) = ask(&project).map_err(|error| error.to_string())?;
-        Ok((asked, warnings.iter().map(Warning::to_string).chain(more).collect()))
+        let (request, extra_warnings) = convert(&project).map_err(|error| error.to_string())?;
+        Ok((request, warnings.iter().map(Warning::to_string).chain(extra_warnings).collect()))
     };
-    let (asked, told) = ask(&lines).unwrap();
-    told.iter().for_each(|words| _ = line_in(words));
+    let (request, baseline_warnings) = convert(&lines).unwrap();
+    baseline_warnings.iter().for_each(|message| _ = line_in(message));
 
-    let (mut heard, mut silent, mut above) = (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());
+    let (mut handled, mut silent, mut ancestors) = (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());
     let mut next = 0;
     for (index, line) in lines.iter().enumerate() {
         let key = line.split_once(':').map(|(key, _)| key.trim_start()).filter(|key| !key.starts_with(['#', '-']));
         let Some(key) = key.filter(|_| index >= next) else { continue };
-        above.retain(|(outer, _)| *outer < depth(line));
-        above.push((depth(line), key));
-        let path = above.iter().map(|(_, key)| *key).collect::<Vec<_>>().join(".");
-        let below = below(&lines, index);
-        match ask(&without(&lines, index)) {
-            Ok((other, still)) if other == asked && still == told => {
-                // Of a key that has others below it, these are looked at.
-                if lines[below].iter().all(|line| line.is_empty()) {
+        ancestors.retain(|(outer, _)| *outer < depth(line));
+        ancestors.push((depth(line), key));
+        let path = ancestors.iter().map(|(_, key)| *key).collect::<Vec<_>>().join(".");
+        let children = below(&lines, index);
+        match convert(&without(&lines, index)) {
+            Ok((other, other_warnings)) if other == request && other_warnings == baseline_warnings => {
+                // For a key with children, check the children instead.
+                if lines[children].iter().all(|line| line.is_empty()) {
                     silent.insert(path);
                 }
             }
-            Ok((other, _)) if other == asked => {
-                // It is left out with all that is below it.
-                next = below.end;
-                heard.insert(path);
+            Ok((other, _)) if other == request => {
+                // The key is ignored together with all its children.
+                next = children.end;
+                handled.insert(path);
             }
-            _ => _ = heard.insert(path),
+            _ => _ = handled.insert(path),
         }
     }
-    silent.difference(&heard).cloned().collect()
+    silent.difference(&handled).cloned().collect()
 }
 
 /// The line that a message names.
-fn line_in(words: &str) -> usize {
-    let line = words.strip_prefix("/p/compose.yaml:").and_then(|rest| rest.split(':').next()?.parse().ok());
-    line.unwrap_or_else(|| panic!("no line is named: {words}"))
+fn line_in(message: &str) -> usize {
+    let line = message.strip_prefix("/p/compose.yaml:").and_then(|rest| rest.split(':').next()?.parse().ok());
+    line.unwrap_or_else(|| panic!("no line is named: {message}"))
 }
 
 fn depth(line: &str) -> usize {
@@ -114,8 +114,8 @@ fn depth(line: &str) -> usize {
 
 /// The range of lines nested under a key.
 fn below(lines: &[&str], index: usize) -> Range<usize> {
-    let is_beside = |line: &&str| !line.is_empty() && depth(line) <= depth(lines[index]);
-    let count = lines[index + 1..].iter().position(is_beside);
+    let ends_block = |line: &&str| !line.is_empty() && depth(line) <= depth(lines[index]);
+    let count = lines[index + 1..].iter().position(ends_block);
     index + 1..count.map_or(lines.len(), |count| index + 1 + count)
 }
 

@@ -30,14 +30,14 @@ impl Engine {
     /// Runs hooks in a container.
     ///
     /// # Errors
-    /// One cannot be run, or fails.
-    pub(super) async fn run_container_hooks(&self, container: &str, when: &str, hooks: &[Hook]) -> Result<()> {
+    /// A hook cannot be run, or fails.
+    pub(super) async fn run_container_hooks(&self, container: &str, phase: &str, hooks: &[Hook]) -> Result<()> {
         if hooks.is_empty() {
             return Ok(());
         }
         let engine = self.clone();
         let runtime = run_blocking(move || engine.runtime()).await?;
-        let done = exec_lifecycle_hooks(&runtime, container, when, hooks.iter().map(to_exec_options).collect()).await;
+        let done = exec_lifecycle_hooks(&runtime, container, phase, hooks.iter().map(to_exec_options).collect()).await;
         done.map_err(|error| error.because(format!("container {container}")))
     }
 
@@ -45,8 +45,8 @@ impl Engine {
     /// overrides the grace period; a negative value means no limit.
     pub(super) async fn run_pre_stop_hooks(&self, container: &str, service: Option<&Service>, seconds: Option<i64>) {
         let Some(service) = service else { return };
-        let asked = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
-        let grace_ns = asked.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
+        let requested_ns = seconds.map(|seconds| seconds.saturating_mul(1_000_000_000));
+        let grace_ns = requested_ns.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
         let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos).max(PRE_STOP_MIN_TIMEOUT);
         match tokio::time::timeout(grace, self.run_container_hooks(container, "pre_stop", &service.pre_stop)).await {
             Ok(Ok(())) => {}

@@ -77,8 +77,8 @@ impl fmt::Display for ProgressEvent {
 /// A callback for progress events.
 pub type Tell<'a> = &'a (dyn Fn(ProgressEvent) + Send + Sync);
 
-fn report_progress(tell: Tell<'_>, kind: &'static str, name: &str, state: &'static str) {
-    tell(ProgressEvent { kind, name: name.to_owned(), state });
+fn report_progress(on_progress: Tell<'_>, kind: &'static str, name: &str, state: &'static str) {
+    on_progress(ProgressEvent { kind, name: name.to_owned(), state });
 }
 
 /// A container of a project.
@@ -112,10 +112,10 @@ impl Member {
 }
 
 impl Engine {
-    /// The containers of a project, by service and number; also those that do not run.
+    /// The containers of a project, including stopped ones, by service and number.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The containers cannot be read.
     pub fn list_project_containers(&self, project: &str) -> Result<Vec<Member>> {
         let mut request = ListContainers { all: true, ..ListContainers::default() };
         request.filters.add("label", format!("{PROJECT}={project}"));
@@ -145,7 +145,7 @@ impl Engine {
     }
 }
 
-/// What a service's image is called.
+/// The image name of a service.
 pub fn service_image_name(project: &Project, service: &str) -> String {
     project
         .services
@@ -154,7 +154,7 @@ pub fn service_image_name(project: &Project, service: &str) -> String {
         .unwrap_or_default()
 }
 
-/// Containers by their services, for those that refer to them.
+/// Groups containers by service, to resolve references to them.
 fn containers_by_service(members: &[Member]) -> request::ContainersByService {
     let mut present = request::ContainersByService::new();
     for member in members.iter().filter(|member| !member.is_one_off) {

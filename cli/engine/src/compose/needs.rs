@@ -18,29 +18,29 @@ impl Engine {
     /// Warnings about existing local networks and volumes that differ from their definitions, and that `up` never recreates.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The networks or volumes cannot be read.
     pub(super) fn project_drift_warnings(&self, project: &Project) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
-        for (key, asked) in project.networks.iter().filter(|(_, asked)| !asked.external) {
+        for (key, desired) in project.networks.iter().filter(|(_, desired)| !desired.external) {
             if !project.services.values().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
-            let request = network_create_request(project, key, asked);
-            let present = self.find_local_network(&asked.name)?;
+            let request = network_create_request(project, key, desired);
+            let present = self.find_local_network(&desired.name)?;
             if let Some(present) = present.filter(|present| !may_recreate(project, key, &request, present)) {
-                let remedy = format!("remove it by `skep network rm {}`, or give it another name", asked.name);
+                let remedy = format!("remove it by `skep network rm {}`, or give it another name", desired.name);
                 warnings.extend(drift::network_drift_warning(&request, &present, &remedy));
             }
         }
-        for (key, asked) in project.volumes.iter().filter(|(_, asked)| !asked.external) {
+        for (key, desired) in project.volumes.iter().filter(|(_, desired)| !desired.external) {
             if !project.services.values().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
-            if let Some(present) = self.inspect_volume(&asked.name).map(Some).or_else(none_if_not_found)? {
-                let name = &asked.name;
+            if let Some(present) = self.inspect_volume(&desired.name).map(Some).or_else(none_if_not_found)? {
+                let name = &desired.name;
                 let remedy =
                     format!("remove it with all that it holds by `skep volume rm {name}`, or give it another name");
-                warnings.extend(drift::volume_drift_warning(&volume_create_request(asked, []), &present, &remedy));
+                warnings.extend(drift::volume_drift_warning(&volume_create_request(desired, []), &present, &remedy));
             }
         }
         Ok(warnings)
@@ -54,34 +54,34 @@ impl Engine {
         &self,
         project: &Project,
         services: &[&str],
-        news: Tell<'_>,
+        on_progress: Tell<'_>,
     ) -> Result<()> {
         let used: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
         let listed = self.list_networks(&ListNetworks::default()).await?;
-        for (key, asked) in &project.networks {
-            let is_there = listed.networks.iter().any(|network| network.name == asked.name);
-            if is_there || !used.iter().any(|service| service.networks.contains_key(key)) {
+        for (key, desired) in &project.networks {
+            let exists = listed.networks.iter().any(|network| network.name == desired.name);
+            if exists || !used.iter().any(|service| service.networks.contains_key(key)) {
                 continue;
             }
-            if asked.external && !PREDEFINED_NETWORKS.contains(&asked.name.as_str()) {
-                let words = format!("network {} declared as external, but could not be found", asked.name);
-                return Err(Error::not_found(project.key_error(&["networks", key], words).to_string()));
+            if desired.external && !PREDEFINED_NETWORKS.contains(&desired.name.as_str()) {
+                let message = format!("network {} declared as external, but could not be found", desired.name);
+                return Err(Error::not_found(project.key_error(&["networks", key], message).to_string()));
             }
-            self.create_network(&network_create_request(project, key, asked))
+            self.create_network(&network_create_request(project, key, desired))
                 .await
                 .map_err(|error| with_source_position(project, &["networks", key], error))?;
-            report_progress(news, "Network", &asked.name, "Created");
+            report_progress(on_progress, "Network", &desired.name, "Created");
         }
-        for (key, asked) in &project.volumes {
+        for (key, desired) in &project.volumes {
             if !used.iter().any(|service| service_mounts_volume(service, key)) {
                 continue;
             }
-            let own = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];
-            let request = volume_create_request(asked, own);
-            let (engine, is_external) = (self.clone(), asked.external);
-            let made = run_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
-            if made.map_err(|error| with_source_position(project, &["volumes", key], error))? {
-                report_progress(news, "Volume", &asked.name, "Created");
+            let project_labels = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];
+            let request = volume_create_request(desired, project_labels);
+            let (engine, is_external) = (self.clone(), desired.external);
+            let created = run_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
+            if created.map_err(|error| with_source_position(project, &["volumes", key], error))? {
+                report_progress(on_progress, "Volume", &desired.name, "Created");
             }
         }
         Ok(())
@@ -109,18 +109,18 @@ fn service_mounts_volume(service: &Service, key: &str) -> bool {
 }
 
 /// The create request for a project's volume, with skep's labels added.
-fn volume_create_request<const N: usize>(asked: &Volume, own: [(&str, &str); N]) -> CreateRequest {
+fn volume_create_request<const N: usize>(volume: &Volume, project_labels: [(&str, &str); N]) -> CreateRequest {
     CreateRequest {
-        name: Some(asked.name.clone()),
-        driver: asked.driver.clone(),
-        driver_opts: Some(asked.driver_opts.clone()),
-        labels: Some(with_labels(&asked.labels, own)),
+        name: Some(volume.name.clone()),
+        driver: volume.driver.clone(),
+        driver_opts: Some(volume.driver_opts.clone()),
+        labels: Some(with_labels(&volume.labels, project_labels)),
         ..CreateRequest::default()
     }
 }
 
 /// Adds the source position of the key at `path` to an error.
 pub(super) fn with_source_position(project: &Project, path: &[&str], error: Error) -> Error {
-    let place = invalid_project_error(project.key_error(path, "cannot be created"));
-    error.because(place.to_string())
+    let context = invalid_project_error(project.key_error(path, "cannot be created"));
+    error.because(context.to_string())
 }

@@ -77,9 +77,9 @@ pub enum ContainerInstance {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the line.
 pub(super) fn validate_service(project: &Project, key: &str, warnings: &mut Vec<Warning>) -> Result<()> {
-    let is_said = |field: &str| project.place(&["services", key, field]).is_some();
-    if let Some((field, words)) = UNSUPPORTED_KEYS.iter().find(|(field, _)| is_said(field)) {
-        return Err(invalid_project_error(project.key_error(&["services", key, field], words)));
+    let is_set = |field: &str| project.place(&["services", key, field]).is_some();
+    if let Some((field, message)) = UNSUPPORTED_KEYS.iter().find(|(field, _)| is_set(field)) {
+        return Err(invalid_project_error(project.key_error(&["services", key, field], message)));
     }
     let Some(service) = project.services.get(key) else { return Ok(()) };
     shared::validate_common_keys(project, key, service, warnings)?;
@@ -98,47 +98,47 @@ fn warn_swarm_only_keys(project: &Project, key: &str, service: &Service, warning
         }
     }
     if service.restart.is_some() && service.deploy.as_ref().is_some_and(|deploy| deploy.restart_policy.is_some()) {
-        let words = "only in a swarm: on one machine `restart` counts";
-        warnings.push(project.warning(&["services", key, "deploy", "restart_policy"], words));
+        let message = "only in a swarm: on one machine `restart` counts";
+        warnings.push(project.warning(&["services", key, "deploy", "restart_policy"], message));
     }
     let mode = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
     if mode.is_some_and(|mode| mode != "replicated") {
-        let words = "only in a swarm: one machine has as many containers as `replicas` says";
-        warnings.push(project.warning(&["services", key, "deploy", "mode"], words));
+        let message = "only in a swarm: one machine has as many containers as `replicas` says";
+        warnings.push(project.warning(&["services", key, "deploy", "mode"], message));
     }
 }
 
 /// Warns about keys that are ignored.
 fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
-    for (field, is_said) in [("cpu_count", service.cpu_count.is_some()), ("cpu_percent", service.cpu_percent.is_some())]
+    for (field, is_set) in [("cpu_count", service.cpu_count.is_some()), ("cpu_percent", service.cpu_percent.is_some())]
     {
-        if is_said {
+        if is_set {
             warnings.push(project.warning(&["services", key, field], "ignored: it applies only to Windows containers"));
         }
     }
     let mut binds = service.volumes.iter().filter_map(|volume| volume.bind.as_ref());
     if binds.any(|bind| bind.selinux.is_some() && (bind.recursive.is_some() || bind.create_host_path == Some(false))) {
-        let words = "recursive and create_host_path are ignored when selinux is set";
-        warnings.push(project.warning(&["services", key, "volumes"], words));
+        let message = "recursive and create_host_path are ignored when selinux is set";
+        warnings.push(project.warning(&["services", key, "volumes"], message));
     }
-    for (section, files, blobs) in
+    for (section, files, definitions) in
         [("secrets", &service.secrets, &project.secrets), ("configs", &service.configs, &project.configs)]
     {
         for file in files {
-            let Some(blob) = blobs.get(&file.source) else { continue };
-            for (field, words) in SWARM_ONLY_SECRET_KEYS {
+            let Some(definition) = definitions.get(&file.source) else { continue };
+            for (field, message) in SWARM_ONLY_SECRET_KEYS {
                 let path = [section, file.source.as_str(), *field];
                 if project.place(&path).is_some() {
-                    warnings.push(project.warning(&path, format!("only in a swarm: {words}")));
+                    warnings.push(project.warning(&path, format!("only in a swarm: {message}")));
                 }
             }
-            if blob.file.is_some() && (file.uid.is_some() || file.gid.is_some() || file.mode.is_some()) {
-                let words = format!(
+            if definition.file.is_some() && (file.uid.is_some() || file.gid.is_some() || file.mode.is_some()) {
+                let message = format!(
                     "uid, gid and mode of {} are ignored: the host file is bind-mounted with its own owner \
                          and mode",
                     file.source
                 );
-                warnings.push(project.warning(&["services", key, section], words));
+                warnings.push(project.warning(&["services", key, section], message));
             }
         }
     }
@@ -151,22 +151,22 @@ fn warn_ignored_keys(project: &Project, key: &str, service: &Service, warnings: 
 pub(super) fn to_create_container(
     project: &Project,
     key: &str,
-    which: ContainerInstance,
+    instance: ContainerInstance,
     present: &ContainersByService,
 ) -> Result<CreateContainer> {
     let service = project.services.get(key).cloned().unwrap_or_default();
-    let name = match (which, &service.container_name) {
+    let name = match (instance, &service.container_name) {
         (ContainerInstance::Number(1), Some(name)) => Some(name.clone()),
         (ContainerInstance::Number(_), Some(_)) => {
-            let words = "only one container can have the name: remove container_name to run several replicas";
-            return Err(invalid_project_error(project.key_error(&["services", key, "container_name"], words)));
+            let message = "only one container can have the name: remove container_name to run several replicas";
+            return Err(invalid_project_error(project.key_error(&["services", key, "container_name"], message)));
         }
         (ContainerInstance::Number(number), None) => Some(format!("{}-{key}-{number}", project.name)),
         (ContainerInstance::OneOff { .. }, _) => None,
     };
     let linker = ServiceResolver { project, key, present };
-    let (network_mode, endpoints) = resolve_network_endpoints(&linker, &service, which)?;
-    let ports = match which {
+    let (network_mode, endpoints) = resolve_network_endpoints(&linker, &service, instance)?;
+    let ports = match instance {
         // The service's own containers already hold its ports.
         ContainerInstance::OneOff { has_ports: false } => &[][..],
         _ => &service.ports[..],
@@ -191,7 +191,7 @@ pub(super) fn to_create_container(
             working_dir: service.working_dir.clone().unwrap_or_default(),
             entrypoint: service.entrypoint.clone(),
             mac_address: service.mac_address.clone(),
-            labels: Some(build_container_labels(project, key, &service, which)),
+            labels: Some(build_container_labels(project, key, &service, instance)),
             stop_signal: service.stop_signal.clone(),
             stop_timeout: service.stop_grace_period.map(|time| time.0.div_euclid(1_000_000_000)),
             healthcheck: service.healthcheck.as_ref().map(to_health_config),
@@ -208,23 +208,23 @@ fn build_container_labels(
     project: &Project,
     key: &str,
     service: &Service,
-    which: ContainerInstance,
+    instance: ContainerInstance,
 ) -> BTreeMap<String, String> {
-    let word = |condition| match condition {
+    let condition_name = |condition| match condition {
         Condition::Started => "service_started",
         Condition::Healthy => "service_healthy",
         Condition::Completed => "service_completed_successfully",
     };
     let needed = service.depends_on.iter();
-    let needed = needed.map(|(name, other)| format!("{name}:{}:{}", word(other.condition), other.restart));
+    let needed = needed.map(|(name, other)| format!("{name}:{}:{}", condition_name(other.condition), other.restart));
     let (needed, directory) = (needed.collect::<Vec<_>>().join(","), project.directory.display().to_string());
     let files: Vec<String> = project.files.iter().map(|file| file.display().to_string()).collect();
     let files = files.join(",");
-    let (number, is_one_off) = match which {
+    let (number, is_one_off) = match instance {
         ContainerInstance::Number(number) => (number.to_string(), "False"),
         ContainerInstance::OneOff { .. } => ("1".to_owned(), "True"),
     };
-    let more = [
+    let compose_labels = [
         (PROJECT, project.name.as_str()),
         (SERVICE, key),
         (CONTAINER_NUMBER, number.as_str()),
@@ -234,7 +234,7 @@ fn build_container_labels(
         (CONFIG_FILES, files.as_str()),
         (VERSION, crate::VERSION),
     ];
-    with_labels(&service.labels, more)
+    with_labels(&service.labels, compose_labels)
 }
 
 /// Resolves service references to containers.
@@ -250,8 +250,8 @@ impl ServiceResolver<'_> {
     fn first_container_id(&self, field: &str, service: &str) -> Result<&str> {
         let found = self.present.get(service).and_then(|containers| containers.first());
         found.map(|container| container.id.as_str()).ok_or_else(|| {
-            let words = format!("service {service} is referenced, but has no container");
-            invalid_project_error(self.project.key_error(&["services", self.key, field], words))
+            let message = format!("service {service} is referenced, but has no container");
+            invalid_project_error(self.project.key_error(&["services", self.key, field], message))
         })
     }
 
@@ -279,12 +279,12 @@ impl ServiceResolver<'_> {
 
     /// Every container of each linked service, with its link alias.
     fn resolve_links(&self, service: &Service) -> Vec<String> {
-        let named = service.links.iter().flat_map(|text| {
+        let service_links = service.links.iter().flat_map(|text| {
             let (other, alias) = text.split_once(':').unwrap_or((text, text));
             let containers = self.present.get(other).into_iter().flatten();
             containers.map(move |container| format!("{}:{alias}", container.name))
         });
-        named.chain(service.external_links.iter().cloned()).collect()
+        service_links.chain(service.external_links.iter().cloned()).collect()
     }
 }
 
@@ -292,7 +292,7 @@ impl ServiceResolver<'_> {
 fn resolve_network_endpoints(
     linker: &ServiceResolver<'_>,
     service: &Service,
-    which: ContainerInstance,
+    instance: ContainerInstance,
 ) -> Result<(String, Named<EndpointSettings>)> {
     if service.network_mode.is_some() {
         return Ok((linker.resolve_namespace_mode("network_mode", &service.network_mode)?, Named::default()));
@@ -305,24 +305,24 @@ fn resolve_network_endpoints(
     }
     attached.sort_by_key(|(_, attachment)| std::cmp::Reverse(attachment.priority.unwrap_or_default()));
     let links = linker.resolve_links(service);
-    let endpoint = |(name, asked): &(&str, Attachment)| {
-        let mut aliases = asked.aliases.clone();
-        if matches!(which, ContainerInstance::Number(_)) {
+    let endpoint = |(name, requested): &(&str, Attachment)| {
+        let mut aliases = requested.aliases.clone();
+        if matches!(instance, ContainerInstance::Number(_)) {
             aliases.push(linker.key.to_owned());
         }
-        let mut options = asked.driver_opts.clone();
-        options.extend(asked.interface_name.clone().map(|name| (INTERFACE_OPTION.to_owned(), name)));
+        let mut options = requested.driver_opts.clone();
+        options.extend(requested.interface_name.clone().map(|name| (INTERFACE_OPTION.to_owned(), name)));
         let settings = EndpointSettings {
             ipam_config: Some(EndpointAddresses {
-                ipv4_address: asked.ipv4_address.clone(),
-                ipv6_address: asked.ipv6_address.clone(),
-                link_local_ips: Some(asked.link_local_ips.clone()).filter(|addresses| !addresses.is_empty()),
+                ipv4_address: requested.ipv4_address.clone(),
+                ipv6_address: requested.ipv6_address.clone(),
+                link_local_ips: Some(requested.link_local_ips.clone()).filter(|addresses| !addresses.is_empty()),
             }),
             links: Some(links.clone()).filter(|links| !links.is_empty()),
             aliases: Some(aliases),
-            mac_address: asked.mac_address.clone().unwrap_or_default(),
+            mac_address: requested.mac_address.clone().unwrap_or_default(),
             driver_opts: Some(options).filter(|options| !options.is_empty()),
-            gw_priority: asked.gw_priority,
+            gw_priority: requested.gw_priority,
             ..EndpointSettings::default()
         };
         ((*name).to_owned(), settings)
@@ -391,30 +391,30 @@ fn build_host_config(
 /// Returns binds and mounts: SELinux relabeling can only be requested in the `Binds` form.
 fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
     let (mut binds, mut mounts) = (Vec::new(), Vec::new());
-    for asked in &service.volumes {
-        let bind = asked.bind.clone().unwrap_or_default();
+    for mount_spec in &service.volumes {
+        let bind = mount_spec.bind.clone().unwrap_or_default();
         match bind.selinux {
             Some(label) => {
-                let read_only = asked.read_only.then(|| "ro".to_owned());
+                let read_only = mount_spec.read_only.then(|| "ro".to_owned());
                 let options: Vec<String> = [Some(label), read_only, bind.propagation].into_iter().flatten().collect();
-                let source = asked.source.as_deref().unwrap_or_default();
-                binds.push(format!("{source}:{}:{}", asked.target, options.join(",")));
+                let source = mount_spec.source.as_deref().unwrap_or_default();
+                binds.push(format!("{source}:{}:{}", mount_spec.target, options.join(",")));
             }
             None => {
-                let mut mount = to_mount(project, asked, (PROJECT, project.name.as_str()));
+                let mut mount = to_mount(project, mount_spec, (PROJECT, project.name.as_str()));
                 // A named volume is created before its containers.
-                if let Some(options) = mount.volume_options.as_mut().filter(|_| asked.source.is_some()) {
+                if let Some(options) = mount.volume_options.as_mut().filter(|_| mount_spec.source.is_some()) {
                     (options.labels, options.driver_config) = (None, None);
                 }
                 mounts.push(mount);
             }
         }
     }
-    for (files, blobs, directory) in
+    for (files, definitions, directory) in
         [(&service.secrets, &project.secrets, "/run/secrets/"), (&service.configs, &project.configs, "/")]
     {
         for file in files {
-            if let Some(source) = blobs.get(&file.source).and_then(|blob| blob.file.clone()) {
+            if let Some(source) = definitions.get(&file.source).and_then(|definition| definition.file.clone()) {
                 mounts.push(Mount {
                     kind: "bind".to_owned(),
                     source,
@@ -446,15 +446,15 @@ fn with_default_protocol(port: &str) -> String {
 }
 
 fn to_restart_policy(service: &Service) -> RestartPolicy {
-    let asked = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref());
-    match (&service.restart, asked) {
+    let deploy_policy = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref());
+    match (&service.restart, deploy_policy) {
         (Some(policy), _) => {
             let (name, count) = policy.split_once(':').unwrap_or((policy, ""));
             RestartPolicy { name: name.to_owned(), maximum_retry_count: count.parse().unwrap_or_default() }
         }
-        (None, Some(asked)) => {
-            let count = u32::try_from(asked.max_attempts.unwrap_or_default()).unwrap_or(u32::MAX);
-            let (name, maximum_retry_count) = match asked.condition.as_deref() {
+        (None, Some(deploy_policy)) => {
+            let count = u32::try_from(deploy_policy.max_attempts.unwrap_or_default()).unwrap_or(u32::MAX);
+            let (name, maximum_retry_count) = match deploy_policy.condition.as_deref() {
                 Some("none" | "no") => ("no", 0),
                 Some("on-failure") => ("on-failure", count),
                 None | Some("" | "any") => ("always", 0),
@@ -523,15 +523,15 @@ mod tests {
     use super::*;
     use crate::compose::fixture::project;
 
-    fn asked(keys: &str, which: ContainerInstance) -> Result<(Option<String>, Value)> {
+    fn request_for(keys: &str, instance: ContainerInstance) -> Result<(Option<String>, Value)> {
         let text =
             format!("services:\n  db: {{image: db}}\n  web:\n    image: nginx\n    {}\n", keys.replace('\n', "\n    "));
         let present = ContainersByService::from([(
             "db".to_owned(),
             vec![ContainerRef { id: "1d".to_owned(), name: "app-db-1".to_owned() }],
         )]);
-        let made = to_create_container(&project(&text), "web", which, &present)?;
-        Ok((made.name, serde_json::to_value(made.body).unwrap()))
+        let request = to_create_container(&project(&text), "web", instance, &present)?;
+        Ok((request.name, serde_json::to_value(request.body).unwrap()))
     }
 
     #[test]
@@ -545,39 +545,40 @@ mod tests {
             ("always", "always"),
         ] {
             let keys = format!("deploy: {{restart_policy: {{condition: '{condition}'}}}}");
-            let (_, body) = asked(&keys, ContainerInstance::Number(1)).unwrap();
+            let (_, body) = request_for(&keys, ContainerInstance::Number(1)).unwrap();
             assert_eq!(body["HostConfig"]["RestartPolicy"]["Name"], policy, "{condition}");
         }
     }
 
     #[test]
-    fn a_container_is_called_labelled_and_connected_as_composes() {
+    fn container_name_labels_and_network_match_docker_compose() {
         let (name, body) =
-            asked("depends_on: [db]\nports: [\"127.0.0.1:8080:80\"]", ContainerInstance::Number(2)).unwrap();
+            request_for("depends_on: [db]\nports: [\"127.0.0.1:8080:80\"]", ContainerInstance::Number(2)).unwrap();
         assert_eq!(name.as_deref(), Some("app-web-2"));
         let labels = &body["Labels"];
-        let known = ["project", "project.config_files", "service", "container-number", "oneoff", "depends_on"]
+        let values = ["project", "project.config_files", "service", "container-number", "oneoff", "depends_on"]
             .map(|label| labels[format!("com.docker.compose.{label}")].as_str().unwrap());
-        assert_eq!(known, ["app", "/p/compose.yaml", "web", "2", "False", "db:service_started:false"]);
+        assert_eq!(values, ["app", "/p/compose.yaml", "web", "2", "False", "db:service_started:false"]);
         assert_eq!(body["HostConfig"]["NetworkMode"], "app_default");
         assert_eq!(body["NetworkingConfig"]["EndpointsConfig"]["app_default"]["Aliases"], json!(["web"]));
         let binding = json!([{"HostIp": "127.0.0.1", "HostPort": "8080"}]);
         assert_eq!(body["HostConfig"]["PortBindings"]["80/tcp"], binding);
-        let (name, body) = asked("ports: [\"80:80\"]", ContainerInstance::OneOff { has_ports: false }).unwrap();
+        let (name, body) = request_for("ports: [\"80:80\"]", ContainerInstance::OneOff { has_ports: false }).unwrap();
         assert_eq!((name, &body["HostConfig"]["PortBindings"]), (None, &json!({})), "its service has them");
-        let (_, body) = asked("ports: [\"80:80\"]", ContainerInstance::OneOff { has_ports: true }).unwrap();
+        let (_, body) = request_for("ports: [\"80:80\"]", ContainerInstance::OneOff { has_ports: true }).unwrap();
         assert_eq!(body["HostConfig"]["PortBindings"]["80/tcp"][0]["HostPort"], "80");
     }
 
     #[test]
-    fn an_interface_is_called_as_the_file_has_it() {
-        let (_, body) = asked("networks: {default: {interface_name: lan}}", ContainerInstance::Number(1)).unwrap();
+    fn compose_interface_name_becomes_endpoint_driver_option() {
+        let (_, body) =
+            request_for("networks: {default: {interface_name: lan}}", ContainerInstance::Number(1)).unwrap();
         let endpoint = &body["NetworkingConfig"]["EndpointsConfig"]["app_default"];
         assert_eq!(endpoint["DriverOpts"], json!({"com.docker.network.endpoint.ifname": "lan"}));
     }
 
     #[test]
-    fn what_is_left_out_is_named_with_its_line() {
+    fn ignored_or_unsupported_compose_keys_are_reported_with_line() {
         let text = "services:\n  web:\n    image: a\n    \
                     cpu_percent: 5\n    deploy: {restart_policy: {delay: 5s}}\n    secrets: [{source: s, mode: 0400}]\nsecrets:\n  s:\n    file: ./s\n    \
                     template_driver: golang\n";
@@ -590,7 +591,7 @@ mod tests {
             "/p/compose.yaml:10: secrets.s.template_driver: ",
             "/p/compose.yaml:6: services.web.secrets: ",
         ] {
-            assert!(warnings.iter().any(|words| words.starts_with(expected)), "{expected}: {warnings:?}");
+            assert!(warnings.iter().any(|warning| warning.starts_with(expected)), "{expected}: {warnings:?}");
         }
         for (field, value) in [
             ("restart", "on-failure:x"),
@@ -605,10 +606,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_service_says_reaches_its_container() {
+    fn compose_service_settings_reach_container_host_config() {
         let keys = "init: true\ncap_add: [NET_ADMIN]\nsysctls: {net.core.somaxconn: 5}\nulimits: {nofile: 5}\n\
                     devices: [\"/dev/fuse:/dev/f:r\"]\ngpus: all";
-        let (_, body) = asked(keys, ContainerInstance::Number(1)).unwrap();
+        let (_, body) = request_for(keys, ContainerInstance::Number(1)).unwrap();
         let host = &body["HostConfig"];
         let lists = [&host["CapAdd"], &host["Ulimits"], &host["DeviceRequests"][0]["Capabilities"]];
         assert_eq!(
@@ -620,13 +621,13 @@ mod tests {
     }
 
     #[test]
-    fn networks_have_their_order_and_addresses() {
+    fn compose_network_priority_and_static_address_are_applied() {
         let text = "services:\n  web:\n    image: a\n    networks: {a: {priority: 1}, b: {priority: 2, ipv4_address: 10.0.0.5}}\n\
                     networks: {a: {}, b: {external: true}}\n";
-        let made =
+        let request =
             to_create_container(&project(text), "web", ContainerInstance::Number(1), &ContainersByService::new())
                 .unwrap();
-        let body = serde_json::to_value(made.body).unwrap();
+        let body = serde_json::to_value(request.body).unwrap();
         assert_eq!(body["HostConfig"]["NetworkMode"], "b");
         let endpoints = &body["NetworkingConfig"]["EndpointsConfig"];
         assert_eq!(endpoints["b"]["IPAMConfig"]["IPv4Address"], "10.0.0.5");
@@ -634,22 +635,23 @@ mod tests {
     }
 
     #[test]
-    fn what_selinux_is_to_call_files_is_said_beside_the_rest() {
+    fn compose_selinux_bind_option_and_cpu_rt_runtime_reach_host_config() {
         let (_, body) =
-            asked("volumes: [\"/a:/b:Z,ro,rslave\"]\ncpu_rt_runtime: 400ms", ContainerInstance::Number(1)).unwrap();
+            request_for("volumes: [\"/a:/b:Z,ro,rslave\"]\ncpu_rt_runtime: 400ms", ContainerInstance::Number(1))
+                .unwrap();
         assert_eq!(body["HostConfig"]["Binds"], json!(["/a:/b:Z,ro,rslave"]));
         assert_eq!(body["HostConfig"]["CpuRealtimeRuntime"], 400_000);
     }
 
     #[test]
-    fn others_are_found_by_their_services() {
+    fn compose_links_volumes_from_and_pid_resolve_to_service_containers() {
         let keys = "links: [\"db:mysql\"]\nvolumes_from: [\"db:ro\"]\npid: service:db";
-        let (_, body) = asked(keys, ContainerInstance::Number(1)).unwrap();
+        let (_, body) = request_for(keys, ContainerInstance::Number(1)).unwrap();
         let host = &body["HostConfig"];
         assert_eq!((&host["VolumesFrom"], &host["PidMode"]), (&json!(["1d:ro"]), &json!("container:1d")));
         let links = &body["NetworkingConfig"]["EndpointsConfig"]["app_default"]["Links"];
         assert_eq!(*links, json!(["app-db-1:mysql"]));
-        let error = asked("container_name: mine", ContainerInstance::Number(2)).unwrap_err().to_string();
+        let error = request_for("container_name: mine", ContainerInstance::Number(2)).unwrap_err().to_string();
         assert!(error.starts_with("/p/compose.yaml:5: services.web.container_name"), "{error}");
     }
 }

@@ -29,35 +29,35 @@ pub(crate) fn validate_common_keys(
 ) -> Result<()> {
     for mount in &service.volumes {
         if mount.r#type.parse::<Kind>().is_err() {
-            let words = format!("unsupported mount type {:?}: use bind, volume, tmpfs or image", mount.r#type);
-            return Err(invalid_project_error(project.key_error(&["services", key, "volumes"], words)));
+            let message = format!("unsupported mount type {:?}: use bind, volume, tmpfs or image", mount.r#type);
+            return Err(invalid_project_error(project.key_error(&["services", key, "volumes"], message)));
         }
         let is_named = mount.source.as_ref().is_some_and(|source| project.volumes.contains_key(source));
         if is_named && mount.volume.as_ref().is_some_and(|volume| !volume.labels.is_empty()) {
-            let words = format!(
+            let message = format!(
                 "the labels of {} are ignored: a named volume takes its labels from the top-level \
                          `volumes` section",
                 mount.target
             );
-            warnings.push(project.warning(&["services", key, "volumes"], words));
+            warnings.push(project.warning(&["services", key, "volumes"], message));
         }
     }
     if let Some(port) = service.ports.iter().find(|port| port.app_protocol.is_some()) {
-        let words =
+        let message =
             format!("the app_protocol of {} is ignored: ports are not handled by application protocol", port.target);
-        warnings.push(project.warning(&["services", key, "ports"], words));
+        warnings.push(project.warning(&["services", key, "ports"], message));
     }
     warnings.extend(overridden_key_warnings(project, key, service));
     let Some(policy) = service.restart.as_deref() else { return Ok(()) };
-    let (word, count) = policy.split_once(':').unwrap_or((policy, ""));
-    let is_known = match word {
+    let (policy_name, count) = policy.split_once(':').unwrap_or((policy, ""));
+    let is_known = match policy_name {
         "" | "no" | "always" | "unless-stopped" => count.is_empty(),
         "on-failure" => count.is_empty() || count.parse::<u32>().is_ok(),
         _ => false,
     };
     if !is_known {
-        let words = format!("unknown policy {policy:?}: it is no, always, on-failure[:TIMES] or unless-stopped");
-        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], words)));
+        let message = format!("unknown policy {policy:?}: it is no, always, on-failure[:TIMES] or unless-stopped");
+        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], message)));
     }
     Ok(())
 }
@@ -89,10 +89,10 @@ pub(crate) fn image_name_for_service(project: &str, key: &str, service: &Service
     service.image.clone().unwrap_or_else(|| format!("{project}-{key}"))
 }
 
-/// `own` with the labels in `more` added.
-pub(crate) fn with_labels<const N: usize>(own: &Texts, more: [(&str, &str); N]) -> Texts {
-    let more = more.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
-    own.clone().into_iter().chain(more).collect()
+/// `labels` with the labels in `extra` added.
+pub(crate) fn with_labels<const N: usize>(labels: &Texts, extra: [(&str, &str); N]) -> Texts {
+    let extra = extra.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
+    labels.clone().into_iter().chain(extra).collect()
 }
 
 /// Formats variables as `NAME=VALUE`, omitting those without a value.
@@ -116,7 +116,7 @@ pub(crate) fn to_health_config(check: &HealthCheck) -> HealthConfig {
     }
 }
 
-/// The devices that are named by their paths.
+/// Converts the devices that are specified by path.
 pub(crate) fn to_device_mappings(service: &Service) -> Vec<DeviceMapping> {
     let device = |device: &skep_compose::model::Device| DeviceMapping {
         path_on_host: device.source.clone(),
@@ -141,15 +141,15 @@ pub(crate) fn collect_device_requests(service: &Service) -> Vec<DeviceRequest> {
 
 /// The resource limits. Those under `deploy` take precedence.
 pub(crate) fn effective_resource_limits(service: &Service) -> Limits {
-    let asked = service.deploy.as_ref().and_then(|deploy| deploy.resources.limits.clone()).unwrap_or_default();
+    let limits = service.deploy.as_ref().and_then(|deploy| deploy.resources.limits.clone()).unwrap_or_default();
     Limits {
-        cpus: asked.cpus.or(service.cpus).filter(|cpus| *cpus != Cpus(0)),
-        memory: asked.memory.or(service.mem_limit).filter(|memory| *memory != Bytes(0)),
-        pids: asked.pids.or(service.pids_limit),
+        cpus: limits.cpus.or(service.cpus).filter(|cpus| *cpus != Cpus(0)),
+        memory: limits.memory.or(service.mem_limit).filter(|memory| *memory != Bytes(0)),
+        pids: limits.pids.or(service.pids_limit),
     }
 }
 
-/// How many containers a service is to have.
+/// The desired number of containers for a service.
 pub(crate) fn desired_replica_count(service: &Service) -> u64 {
     service.scale.or_else(|| service.deploy.as_ref()?.replicas).unwrap_or(1)
 }
@@ -176,24 +176,24 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
     match mount.r#type.as_str() {
         "bind" => {
             let bind = mount.bind.clone().unwrap_or_default();
-            let is = |way: &str| (bind.recursive.as_deref() == Some(way)).then_some(true);
+            let recursive_is = |setting: &str| (bind.recursive.as_deref() == Some(setting)).then_some(true);
             let options = BindOptions {
                 propagation: bind.propagation.clone(),
-                non_recursive: is("disabled"),
-                read_only_non_recursive: is("writable"),
-                read_only_force_recursive: is("readonly"),
+                non_recursive: recursive_is("disabled"),
+                read_only_non_recursive: recursive_is("writable"),
+                read_only_force_recursive: recursive_is("readonly"),
                 create_mountpoint: bind.create_host_path.filter(|makes| *makes),
                 ..BindOptions::default()
             };
             docker::Mount { bind_options: Some(options), ..base }
         }
         "volume" => {
-            let (volume, asked) = (project.volumes.get(&source), mount.volume.clone().unwrap_or_default());
+            let (volume, requested) = (project.volumes.get(&source), mount.volume.clone().unwrap_or_default());
             let labels = volume.filter(|volume| !volume.external).map(|volume| with_labels(&volume.labels, [label]));
             let options = VolumeOptions {
-                no_copy: asked.nocopy.then_some(true),
-                labels: labels.or_else(|| Some(asked.labels).filter(|labels| !labels.is_empty())),
-                subpath: asked.subpath,
+                no_copy: requested.nocopy.then_some(true),
+                labels: labels.or_else(|| Some(requested.labels).filter(|labels| !labels.is_empty())),
+                subpath: requested.subpath,
                 driver_config: volume.and_then(to_volume_driver_config),
                 ..VolumeOptions::default()
             };
@@ -201,8 +201,8 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
             docker::Mount { source, volume_options: Some(options), ..base }
         }
         "tmpfs" => {
-            let asked = mount.tmpfs.clone().unwrap_or_default();
-            let (size_bytes, mode) = (asked.size.map(|size| size.0), asked.mode.map(|mode| mode.0));
+            let requested = mount.tmpfs.clone().unwrap_or_default();
+            let (size_bytes, mode) = (requested.size.map(|size| size.0), requested.mode.map(|mode| mode.0));
             docker::Mount { tmpfs_options: Some(TmpfsOptions { size_bytes, mode, ..TmpfsOptions::default() }), ..base }
         }
         "image" => {
@@ -215,8 +215,8 @@ pub(crate) fn to_docker_mount(project: &Project, mount: &Mount, label: (&str, &s
 
 fn to_volume_driver_config(volume: &skep_compose::model::Volume) -> Option<docker::Driver> {
     let options = Some(volume.driver_opts.clone()).filter(|options| !options.is_empty());
-    let is_asked = !volume.external && (volume.driver.is_some() || options.is_some());
-    is_asked.then(|| docker::Driver { name: volume.driver.clone(), options })
+    let is_configured = !volume.external && (volume.driver.is_some() || options.is_some());
+    is_configured.then(|| docker::Driver { name: volume.driver.clone(), options })
 }
 
 /// The create request for a project's network.
@@ -250,14 +250,14 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, usual_driver:
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] if one has no source; a file cannot be read.
 pub(crate) fn read_secret_or_config_contents(project: &Project, kind: &str) -> Result<BTreeMap<String, Data>> {
-    let blobs = if kind == "secrets" { &project.secrets } else { &project.configs };
+    let definitions = if kind == "secrets" { &project.secrets } else { &project.configs };
     let mut contents = BTreeMap::new();
-    for (key, blob) in blobs {
-        if let Some(bytes) = project.bundled_content(kind, key).filter(|_| !blob.external) {
+    for (key, definition) in definitions {
+        if let Some(bytes) = project.bundled_content(kind, key).filter(|_| !definition.external) {
             contents.insert(key.clone(), Data(bytes.to_vec()));
             continue;
         }
-        let data = match project.secret_or_config_source(kind, key, blob).map_err(invalid_project_error)? {
+        let data = match project.secret_or_config_source(kind, key, definition).map_err(invalid_project_error)? {
             Source::External => continue,
             Source::Text(text) => text.into_bytes(),
             Source::File(path) => fs::read(&path).map_err(Error::file("read", &path))?,

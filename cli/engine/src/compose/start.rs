@@ -149,14 +149,14 @@ impl Engine {
         condition: Condition,
     ) -> Result<()> {
         let members = self.load_project_containers(project).await?;
-        let own = members.iter().filter(|member| member.service == key && !member.is_one_off);
-        try_join_all(own.map(|member| self.wait_for_container_condition(member, condition))).await?;
+        let replicas = members.iter().filter(|member| member.service == key && !member.is_one_off);
+        try_join_all(replicas.map(|member| self.wait_for_container_condition(member, condition))).await?;
         Ok(())
     }
 
     async fn wait_for_container_condition(&self, member: &Member, condition: Condition) -> Result<()> {
         let name = member.name();
-        let failed = |words: String| Error::conflict(format!("dependency failed to start: container {name} {words}"));
+        let failed = |reason: String| Error::conflict(format!("dependency failed to start: container {name} {reason}"));
         if condition == Condition::Completed {
             return match self.wait(&member.container.id, WaitCondition::NotRunning).await?.await? {
                 0 => Ok(()),

@@ -18,43 +18,45 @@ use crate::networks::ListNetworks;
 /// What `compose down` removes.
 #[derive(Debug, Clone, Default)]
 pub struct Down {
-    /// Images, by their names.
+    /// Names of the images to remove.
     pub images: Vec<String>,
     /// Also remove the project's volumes.
     pub volumes: bool,
-    /// Containers of services that the file does not have.
+    /// Also remove containers of services that are not in the Compose file.
     pub remove_orphans: bool,
     /// Seconds until containers are killed; `None` uses each container's own timeout.
     pub timeout: Option<i64>,
 }
 
 impl Engine {
-    /// Removes a project: its containers, networks, and where it is asked for, volumes.
+    /// Removes a project's containers and networks and, on request, its volumes.
     ///
     /// # Errors
     /// Something cannot be removed. The rest is left, and a retry continues from there.
-    pub async fn compose_down(&self, project: &Project, how: &Down, news: Tell<'_>) -> Result<()> {
+    pub async fn compose_down(&self, project: &Project, options: &Down, progress: Tell<'_>) -> Result<()> {
         let members = self.load_project_containers(project).await?;
-        let is_own = |member: &&Member| {
+        let should_remove = |member: &&Member| {
             let is_known = project.services.contains_key(&member.service);
-            is_known || how.remove_orphans || project.inactive.contains_key(&member.service) || member.is_one_off
+            is_known || options.remove_orphans || project.inactive.contains_key(&member.service) || member.is_one_off
         };
-        let own: Vec<&Member> = members.iter().filter(is_own).collect();
-        self.stop_members(project, &own, how.timeout, news).await?;
-        for member in &own {
-            self.remove_member(project, member, RemoveContainer { force: true, volumes: how.volumes }, news).await?;
+        let to_remove: Vec<&Member> = members.iter().filter(should_remove).collect();
+        self.stop_members(project, &to_remove, options.timeout, progress).await?;
+        for member in &to_remove {
+            self.remove_member(project, member, RemoveContainer { force: true, volumes: options.volumes }, progress)
+                .await?;
         }
         let mut networks = ListNetworks::default();
         networks.filters.add("label", format!("{PROJECT}={}", project.name));
-        let is_external = |name: &str| project.networks.values().any(|asked| asked.external && asked.name == name);
+        let is_external =
+            |name: &str| project.networks.values().any(|declared| declared.external && declared.name == name);
         for network in self.list_networks(&networks).await?.networks {
             if !is_external(&network.name) {
-                report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, news)?;
+                report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, progress)?;
             }
         }
-        self.remove_project_images(&how.images, news).await?;
-        if how.volumes {
-            self.remove_project_volumes(project, news).await?;
+        self.remove_project_images(&options.images, progress).await?;
+        if options.volumes {
+            self.remove_project_volumes(project, progress).await?;
         }
         Ok(())
     }
@@ -68,17 +70,17 @@ impl Engine {
     /// Stops containers in reverse dependency order, those of one service concurrently.
     ///
     /// # Errors
-    /// One cannot be stopped.
+    /// A container cannot be stopped.
     pub async fn stop_members(
         &self,
         project: &Project,
         members: &[&Member],
         timeout: Option<i64>,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<()> {
         for group in group_containers_by_service(project, members).into_iter().rev() {
             let running = group.into_iter().filter(|member| member.container.state != "exited");
-            try_join_all(running.map(|member| self.stop_project_container(project, member, timeout, news))).await?;
+            try_join_all(running.map(|member| self.stop_project_container(project, member, timeout, progress))).await?;
         }
         Ok(())
     }
@@ -88,7 +90,7 @@ impl Engine {
         project: &Project,
         member: &Member,
         timeout: Option<i64>,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<()> {
         if member.is_running() {
             self.run_pre_stop_hooks(&member.container.id, project.services.get(&member.service), timeout).await;
@@ -98,22 +100,22 @@ impl Engine {
         match run_blocking(move || engine.stop_container(&id, &options)).await {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => {
-                report_progress(news, "Container", member.name(), "Stopped");
+                report_progress(progress, "Container", member.name(), "Stopped");
                 Ok(())
             }
         }
     }
 
-    /// Sends a signal to containers at once, also to those that are being stopped.
+    /// Signals containers immediately, including those that are being stopped.
     ///
     /// # Errors
     /// One cannot be killed.
-    pub async fn kill_members(&self, members: &[&Member], signal: &str, news: Tell<'_>) -> Result<()> {
+    pub async fn kill_members(&self, members: &[&Member], signal: &str, progress: Tell<'_>) -> Result<()> {
         let kill = members.iter().map(async |member| {
             let (engine, id, signal) = (self.clone(), member.container.id.clone(), signal.to_owned());
             match run_blocking(move || engine.kill_container(&id, &signal)).await {
-                Ok(()) => report_progress(news, "Container", member.name(), "Killed"),
-                // It has ended by itself.
+                Ok(()) => report_progress(progress, "Container", member.name(), "Killed"),
+                // The container has already exited.
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Conflict) => {}
                 Err(error) => return Err(error),
             }
@@ -131,20 +133,20 @@ impl Engine {
         &self,
         project: &Project,
         member: &Member,
-        how: RemoveContainer,
-        news: Tell<'_>,
+        options: RemoveContainer,
+        progress: Tell<'_>,
     ) -> Result<()> {
-        let inherited = member.container.labels.get(INHERITED).filter(|_| how.volumes);
-        // An image that was made of a container has its labels, and the file may have given the volume a name since.
-        let is_own = |name: &&str| {
+        let inherited = member.container.labels.get(INHERITED).filter(|_| options.volumes);
+        // The label is not enough: a committed image inherits its container's labels, and the Compose file may have named the volume since.
+        let is_removable = |name: &&str| {
             member.container.mounts.iter().any(|mount| mount.name == *name)
-                && project.volumes.values().all(|asked| asked.name != *name)
+                && project.volumes.values().all(|declared| declared.name != *name)
         };
         let nameless: Vec<String> =
-            inherited.into_iter().flat_map(|names| names.split(',')).filter(is_own).map(str::to_owned).collect();
-        match self.remove_container(&member.container.id, how).await {
+            inherited.into_iter().flat_map(|names| names.split(',')).filter(is_removable).map(str::to_owned).collect();
+        match self.remove_container(&member.container.id, options).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => report_progress(news, "Container", member.name(), "Removed"),
+            _ => report_progress(progress, "Container", member.name(), "Removed"),
         }
         for name in nameless {
             let engine = self.clone();
@@ -156,32 +158,33 @@ impl Engine {
         Ok(())
     }
 
-    async fn remove_project_images(&self, images: &[String], news: Tell<'_>) -> Result<()> {
+    async fn remove_project_images(&self, images: &[String], progress: Tell<'_>) -> Result<()> {
         for image in images {
             let (engine, name) = (self.clone(), image.clone());
             let remove = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
             match run_blocking(remove).await {
-                // Two services may have had the same one.
+                // Two services may share an image.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => report_resource_removal(removed, "Image", image, news)?,
+                removed => report_resource_removal(removed, "Image", image, progress)?,
             }
         }
         Ok(())
     }
 
-    async fn remove_project_volumes(&self, project: &Project, news: Tell<'_>) -> Result<()> {
+    async fn remove_project_volumes(&self, project: &Project, progress: Tell<'_>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
         let listed = run_blocking(move || engine.list_volumes(&filters)).await?;
-        let is_external = |name: &str| project.volumes.values().any(|asked| asked.external && asked.name == name);
+        let is_external =
+            |name: &str| project.volumes.values().any(|declared| declared.external && declared.name == name);
         for volume in listed.volumes.iter().filter(|volume| !is_external(&volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
             let removed = run_blocking(move || engine.remove_volume(&name, true)).await;
             match removed {
                 // Something is mounted in it, which the user has to resolve.
                 Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
-                removed => report_resource_removal(removed, "Volume", &volume.name, news)?,
+                removed => report_resource_removal(removed, "Volume", &volume.name, progress)?,
             }
         }
         Ok(())
@@ -189,22 +192,22 @@ impl Engine {
 }
 
 /// A resource that is still in use is kept, and does not stop the removal of the rest.
-fn report_resource_removal(removed: Result<()>, kind: &'static str, name: &str, news: Tell<'_>) -> Result<()> {
+fn report_resource_removal(removed: Result<()>, kind: &'static str, name: &str, progress: Tell<'_>) -> Result<()> {
     let state = match removed {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",
         removed => removed.map(|()| "Removed")?,
     };
-    report_progress(news, kind, name, state);
+    report_progress(progress, kind, name, state);
     Ok(())
 }
 
 /// Groups containers by service, dependencies first. Containers of unknown services come last.
 pub(super) fn group_containers_by_service<'a>(project: &Project, members: &[&'a Member]) -> Vec<Vec<&'a Member>> {
-    let known = project.services_in_dependency_order();
-    let chosen = |is_meant: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
-        members.iter().copied().filter(|member| is_meant(&member.service)).collect()
+    let ordered = project.services_in_dependency_order();
+    let chosen = |predicate: &dyn Fn(&str) -> bool| -> Vec<&'a Member> {
+        members.iter().copied().filter(|member| predicate(&member.service)).collect()
     };
-    let mut groups: Vec<Vec<&Member>> = known.iter().map(|key| chosen(&|service| service == *key)).collect();
-    groups.push(chosen(&|service| !known.contains(&service)));
+    let mut groups: Vec<Vec<&Member>> = ordered.iter().map(|key| chosen(&|service| service == *key)).collect();
+    groups.push(chosen(&|service| !ordered.contains(&service)));
     groups
 }

@@ -35,7 +35,7 @@ pub enum Recreate {
     Changed,
     /// All of the named services. Their dependencies are recreated only if they differ.
     Always,
-    /// None.
+    /// Never recreate a container.
     Never,
 }
 
@@ -50,7 +50,7 @@ pub struct Up {
     pub recreate: Recreate,
     /// Replica counts by service, overriding the Compose file.
     pub scale: BTreeMap<String, u64>,
-    /// Remove containers of services that the file does not have.
+    /// Remove containers of services that are not in the Compose file.
     pub remove_orphans: bool,
     /// Create the containers without starting them.
     pub is_only_made: bool,
@@ -60,7 +60,7 @@ pub struct Up {
     pub timeout: Option<i64>,
 }
 
-/// A file that a container is given before it starts.
+/// A file that is copied into a container before it starts.
 pub(super) struct InlineFile {
     pub(super) path: String,
     pub(super) text: String,
@@ -84,12 +84,12 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotFound`] for an invalid project; a container does not
     /// start, or a dependency fails. Objects already created remain.
-    pub async fn compose_up(&self, project: &Project, how: &Up, news: Tell<'_>) -> Result<Vec<Member>> {
-        let services = project.select_services(&how.services, !how.is_alone).map_err(invalid_project_error)?;
+    pub async fn compose_up(&self, project: &Project, options: &Up, progress: Tell<'_>) -> Result<Vec<Member>> {
+        let services = project.select_services(&options.services, !options.is_alone).map_err(invalid_project_error)?;
         // Nothing is stopped for a project that lacks a secret.
         services.iter().try_for_each(|key| collect_inline_secret_files(project, key).map(drop))?;
-        self.ensure_project_resources(project, &services, news).await?;
-        if how.remove_orphans {
+        self.ensure_project_resources(project, &services, progress).await?;
+        if options.remove_orphans {
             let members = self.load_project_containers(project).await?;
             let is_orphan = |member: &&Member| {
                 let is_known =
@@ -97,19 +97,19 @@ impl Engine {
                 !is_known && !member.is_one_off
             };
             let orphans: Vec<&Member> = members.iter().filter(is_orphan).collect();
-            self.stop_and_remove_containers(project, &orphans, how.timeout, news).await?;
+            self.stop_and_remove_containers(project, &orphans, options.timeout, progress).await?;
         }
-        self.recreate_changed_networks(project, &services, how, news).await?;
+        self.recreate_changed_networks(project, &services, options, progress).await?;
         for key in &services {
-            if !how.is_only_made {
-                self.wait_for_dependencies(project, key, &|other| services.contains(&other), news).await?;
+            if !options.is_only_made {
+                self.wait_for_dependencies(project, key, &|other| services.contains(&other), progress).await?;
             }
-            let is_renewed = self.reconcile_compose_service(project, key, how, news).await?;
-            if is_renewed && !how.is_only_made {
-                self.stop_dependent_services(project, key, &services, how.timeout, news).await?;
+            let is_renewed = self.reconcile_compose_service(project, key, options, progress).await?;
+            if is_renewed && !options.is_only_made {
+                self.stop_dependent_services(project, key, &services, options.timeout, progress).await?;
             }
         }
-        if how.waits {
+        if options.waits {
             for key in &services {
                 let is_job = services.iter().any(|other| {
                     let dependency = project.services.get(*other).and_then(|other| other.depends_on.get(*key));
@@ -133,15 +133,15 @@ impl Engine {
         project: &Project,
         service: &str,
         is_alone: bool,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<()> {
-        self.ensure_project_resources(project, &[service], news).await?;
+        self.ensure_project_resources(project, &[service], progress).await?;
         let needed = project.services.get(service).map(|found| found.depends_on.clone()).unwrap_or_default();
         if !is_alone && !needed.is_empty() {
             let services = needed.keys().cloned().collect();
-            let how = Up { services, recreate: Recreate::Never, ..Up::default() };
-            self.compose_up(project, &how, news).await?;
-            self.wait_for_dependencies(project, service, &|_| true, news).await?;
+            let options = Up { services, recreate: Recreate::Never, ..Up::default() };
+            self.compose_up(project, &options, progress).await?;
+            self.wait_for_dependencies(project, service, &|_| true, progress).await?;
         }
         Ok(())
     }
@@ -161,20 +161,20 @@ impl Engine {
 
     /// Creates a container and copies files into it.
     async fn create_with_inline_files(&self, request: CreateContainer, files: &[InlineFile]) -> Result<CreateResponse> {
-        let made = self.create_container(request).await?;
-        if let Err(error) = self.copy_inline_files(&made.id, files).await {
+        let created = self.create_container(request).await?;
+        if let Err(error) = self.copy_inline_files(&created.id, files).await {
             // The next run would take the container as complete. Keep its volumes, which may be inherited.
-            let how = RemoveContainer { force: true, volumes: false };
-            if let Err(failure) = self.remove_container(&made.id, how).await {
+            let options = RemoveContainer { force: true, volumes: false };
+            if let Err(failure) = self.remove_container(&created.id, options).await {
                 tracing::warn!(
-                    container = made.id,
+                    container = created.id,
                     error = chain_of(&failure),
                     "cannot remove a container after copying its secrets and configs failed"
                 );
             }
             return Err(error);
         }
-        Ok(made)
+        Ok(created)
     }
 
     pub(super) async fn copy_inline_files(&self, container: &str, files: &[InlineFile]) -> Result<()> {
@@ -195,21 +195,27 @@ impl Engine {
         key: &str,
         services: &[&str],
         timeout: Option<i64>,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<()> {
         let members = self.load_project_containers(project).await?;
-        let is_meant = |member: &&Member| {
+        let is_dependent = |member: &&Member| {
             let service = project.services.get(&member.service).filter(|_| services.contains(&member.service.as_str()));
             member.is_running() && !member.is_one_off && service.is_some_and(|service| restarts_with(service, key))
         };
-        self.stop_members(project, &members.iter().filter(is_meant).collect::<Vec<_>>(), timeout, news).await
+        self.stop_members(project, &members.iter().filter(is_dependent).collect::<Vec<_>>(), timeout, progress).await
     }
 
     /// Brings a service to the requested number of up-to-date containers. Returns whether any was recreated.
-    async fn reconcile_compose_service(&self, project: &Project, key: &str, how: &Up, news: Tell<'_>) -> Result<bool> {
+    async fn reconcile_compose_service(
+        &self,
+        project: &Project,
+        key: &str,
+        options: &Up,
+        progress: Tell<'_>,
+    ) -> Result<bool> {
         let Some(service) = project.services.get(key) else { return Ok(false) };
-        let count = how.scale.get(key).copied().unwrap_or_else(|| desired_replica_count(service));
-        let members = self.remove_surplus_project_containers(project, key, count, how.timeout, news).await?;
+        let count = options.scale.get(key).copied().unwrap_or_else(|| desired_replica_count(service));
+        let members = self.remove_surplus_project_containers(project, key, count, options.timeout, progress).await?;
         let (mut started, mut is_renewed) = (Vec::new(), false);
         for number in 1..=count {
             let mut request = request::to_create_container(
@@ -224,7 +230,7 @@ impl Engine {
             let is_present = |member: &&Member| member.service == key && !member.is_one_off && member.number == number;
             let present = members.iter().find(is_present);
             let name = match present {
-                Some(member) if is_container_up_to_date(member, &fingerprint, how) => {
+                Some(member) if is_container_up_to_date(member, &fingerprint, options) => {
                     if member.is_running() {
                         continue;
                     }
@@ -233,13 +239,14 @@ impl Engine {
                 }
                 member => {
                     is_renewed |= member.is_some();
-                    self.create_or_recreate_container(project, request, &files, member, how.timeout, news).await?
+                    self.create_or_recreate_container(project, request, &files, member, options.timeout, progress)
+                        .await?
                 }
             };
             started.push(name);
         }
-        if !how.is_only_made {
-            let start = started.iter().map(|name| self.start_project_container(name, &service.post_start, news));
+        if !options.is_only_made {
+            let start = started.iter().map(|name| self.start_project_container(name, &service.post_start, progress));
             try_join_all(start).await?;
         }
         Ok(is_renewed)
@@ -253,15 +260,16 @@ impl Engine {
         key: &str,
         count: u64,
         timeout: Option<i64>,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<Vec<Member>> {
         let members = self.load_project_containers(project).await?;
-        let own: Vec<&Member> = members.iter().filter(|member| member.service == key && !member.is_one_off).collect();
+        let replicas: Vec<&Member> =
+            members.iter().filter(|member| member.service == key && !member.is_one_off).collect();
         let is_surplus =
-            |member: &&Member| !(1..=count).contains(&member.number) || has_replacement_container(member, &own);
-        let (surplus, wanted): (Vec<&Member>, Vec<&Member>) = own.iter().copied().partition(is_surplus);
-        self.stop_and_remove_containers(project, &surplus, timeout, news).await?;
-        for member in wanted {
+            |member: &&Member| !(1..=count).contains(&member.number) || has_replacement_container(member, &replicas);
+        let (surplus, retained): (Vec<&Member>, Vec<&Member>) = replicas.iter().copied().partition(is_surplus);
+        self.stop_and_remove_containers(project, &surplus, timeout, progress).await?;
+        for member in retained {
             // An earlier `up` renamed this container and was killed before creating its replacement.
             if let Some(name) = name_before_replacement(member) {
                 let (engine, id, name) = (self.clone(), member.container.id.clone(), name.to_owned());
@@ -279,21 +287,21 @@ impl Engine {
         files: &[InlineFile],
         old: Option<&Member>,
         timeout: Option<i64>,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<String> {
-        let (engine, asked) = (self.clone(), request.clone());
-        run_blocking(move || engine.check_container(&asked)).await?;
+        let (engine, to_check) = (self.clone(), request.clone());
+        run_blocking(move || engine.check_container(&to_check)).await?;
         let name = request.name.clone().unwrap_or_default();
         if let Some(old) = old {
             let (engine, id) = (self.clone(), old.container.id.clone());
             let request = run_blocking(move || engine.with_inherited_volumes(&id, request)).await?;
-            // Ports and addresses are free only then.
-            self.stop_members(project, &[old], timeout, news).await?;
-            self.create_replacement_container(project, old, request, files, news).await?;
-            report_progress(news, "Container", &name, "Recreated");
+            // Stop the old container first, to free its ports and addresses.
+            self.stop_members(project, &[old], timeout, progress).await?;
+            self.create_replacement_container(project, old, request, files, progress).await?;
+            report_progress(progress, "Container", &name, "Recreated");
         } else {
             self.create_with_inline_files(request, files).await?;
-            report_progress(news, "Container", &name, "Created");
+            report_progress(progress, "Container", &name, "Created");
         }
         Ok(name)
     }
@@ -313,14 +321,15 @@ impl Engine {
         }
         let mounts = host.mounts.get_or_insert_default();
         for volume in before.iter().filter(|mount| mount.kind == "volume" && names::is_id(&mount.name)) {
-            let is_there = |places: &[String]| places.iter().any(|place| same_place(place, &volume.destination));
-            let is_of_image = is_there(&image.config.volumes) && !is_there(&covered);
+            let contains_destination =
+                |paths: &[String]| paths.iter().any(|path| same_place(path, &volume.destination));
+            let is_of_image = contains_destination(&image.config.volumes) && !contains_destination(&covered);
             inherit_anonymous_volume(mounts, &volume.name, &volume.destination, is_of_image);
         }
-        let mut own = owned_anonymous_volumes(&self.runtime()?.record(old)?.0);
-        own.retain(|name| mounts.iter().any(|mount| mount.source == *name));
-        if !own.is_empty() {
-            request.body.config.labels.get_or_insert_default().insert(INHERITED.to_owned(), own.join(","));
+        let mut inherited = owned_anonymous_volumes(&self.runtime()?.record(old)?.0);
+        inherited.retain(|name| mounts.iter().any(|mount| mount.source == *name));
+        if !inherited.is_empty() {
+            request.body.config.labels.get_or_insert_default().insert(INHERITED.to_owned(), inherited.join(","));
         }
         Ok(request)
     }
@@ -332,14 +341,14 @@ impl Engine {
         old: &Member,
         request: CreateContainer,
         files: &[InlineFile],
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<()> {
         let (engine, id) = (self.clone(), old.container.id.clone());
         if requests_static_address(&request)
             && !run_blocking(move || engine.container_address_leases(&id)).await?.is_empty()
         {
             // An overlay leases the address to one container at a time, until that container is removed.
-            self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, news).await?;
+            self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, progress).await?;
             return self.create_with_inline_files(request, files).await.map(drop);
         }
         let (engine, id) = (self.clone(), old.container.id.clone());
@@ -356,7 +365,7 @@ impl Engine {
             }
             return Err(error);
         }
-        self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, news).await
+        self.remove_member(project, old, REMOVE_KEEPING_VOLUMES, progress).await
     }
 
     /// Restores a container's name, and starts it again if it was running.
@@ -375,17 +384,17 @@ impl Engine {
         self.run_container_hooks(&member.container.id, "post_start", hooks).await
     }
 
-    /// Stops and removes containers whose volumes are to stay.
+    /// Stops and removes containers, keeping their volumes.
     async fn stop_and_remove_containers(
         &self,
         project: &Project,
         members: &[&Member],
         timeout: Option<i64>,
-        news: Tell<'_>,
+        progress: Tell<'_>,
     ) -> Result<()> {
-        self.stop_members(project, members, timeout, news).await?;
+        self.stop_members(project, members, timeout, progress).await?;
         for member in members {
-            self.remove_member(project, member, REMOVE_KEEPING_VOLUMES, news).await?;
+            self.remove_member(project, member, REMOVE_KEEPING_VOLUMES, progress).await?;
         }
         Ok(())
     }
@@ -401,9 +410,9 @@ fn is_container_up_to_date(member: &Member, fingerprint: &Fingerprint, options: 
 
 /// Whether another container has this one's number and original name: an earlier `up` was killed after creating the
 /// replacement and before removing this one.
-fn has_replacement_container(member: &Member, own: &[&Member]) -> bool {
+fn has_replacement_container(member: &Member, replicas: &[&Member]) -> bool {
     let has_its_name = |other: &Member| member.name().strip_suffix(other.name()).is_some_and(|id| id.ends_with('_'));
-    own.iter().any(|other| other.number == member.number && has_its_name(other))
+    replicas.iter().any(|other| other.number == member.number && has_its_name(other))
 }
 
 /// The original name of a container that was renamed for replacement.
@@ -413,19 +422,19 @@ fn name_before_replacement(member: &Member) -> Option<&str> {
 
 /// Whether the Compose file gives the container a static address.
 fn requests_static_address(request: &CreateContainer) -> bool {
-    let endpoints = request.body.networking_config.iter().flat_map(|asked| &asked.endpoints_config);
+    let endpoints = request.body.networking_config.iter().flat_map(|config| &config.endpoints_config);
     let mut addresses = endpoints.flat_map(Named::iter).filter_map(|(_, endpoint)| endpoint.ipam_config.as_ref());
-    addresses.any(|asked| asked.ipv4_address.is_some() || asked.ipv6_address.is_some())
+    addresses.any(|config| config.ipv4_address.is_some() || config.ipv6_address.is_some())
 }
 
 /// The anonymous volumes created for a container or its predecessors. A volume that it mounts by ID is not its own.
 fn owned_anonymous_volumes(record: &ContainerRecord) -> Vec<String> {
-    let own = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
+    let anonymous = record.mounts.iter().filter(|point| point.anonymous).filter_map(|point| match &point.kind {
         MountType::Volume { name, .. } => Some(name.as_str()),
         _ => None,
     });
     let inherited = record.resolved.labels.get(INHERITED).into_iter().flat_map(|names| names.split(','));
-    own.chain(inherited).map(str::to_owned).collect()
+    anonymous.chain(inherited).map(str::to_owned).collect()
 }
 
 /// Reuses the previous container's volume for an anonymous mount at `target`, including one that only the image
@@ -447,13 +456,13 @@ fn inherit_anonymous_volume(mounts: &mut Vec<Mount>, volume: &str, target: &str,
 pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Result<Vec<InlineFile>> {
     let Some(service) = project.services.get(key) else { return Ok(Vec::new()) };
     let mut files = Vec::new();
-    for (section, asked, blobs, directory) in [
+    for (section, references, definitions, directory) in [
         ("secrets", &service.secrets, &project.secrets, "/run/secrets/"),
         ("configs", &service.configs, &project.configs, "/"),
     ] {
-        for file in asked {
-            let Some(blob) = blobs.get(&file.source) else { continue };
-            match project.secret_or_config_source(section, &file.source, blob).map_err(invalid_project_error)? {
+        for file in references {
+            let Some(definition) = definitions.get(&file.source) else { continue };
+            match project.secret_or_config_source(section, &file.source, definition).map_err(invalid_project_error)? {
                 Source::File(_) => {}
                 Source::Text(text) => files.push(InlineFile {
                     path: file_mount_target(file, directory),
@@ -462,9 +471,11 @@ pub(super) fn collect_inline_secret_files(project: &Project, key: &str) -> Resul
                     owner: parse_file_uid_and_gid(project, key, section, file)?,
                 }),
                 Source::External => {
-                    let words = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
+                    let message = "external secrets and configs exist only in a swarm: specify a file, a variable or, \
                          for a config, its content";
-                    return Err(invalid_project_error(project.key_error(&[section, &file.source, "external"], words)));
+                    return Err(invalid_project_error(
+                        project.key_error(&[section, &file.source, "external"], message),
+                    ));
                 }
             }
         }
@@ -501,42 +512,42 @@ fn to_tar_archive(file: &InlineFile) -> Result<Vec<u8>> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::{Asked, dropped, project};
+    use crate::compose::fixture::{RecordedCall, dropped, project};
     use crate::compose::shared::to_network_request;
     use crate::docker::container::Summary;
 
-    /// All that a project says to this machine.
-    fn asked(project: &Project) -> Result<Asked> {
+    /// Everything that a project requests of a single host.
+    fn requests_for(project: &Project) -> Result<RecordedCall> {
         let referred = |key: &String| (key.clone(), vec![request::ContainerRef { id: key.clone(), name: key.clone() }]);
         let present = project.services.keys().map(referred).collect();
-        let (mut asked, mut warnings) = (vec![format!("{:?}", project.volumes)], Vec::new());
+        let (mut requests, mut warnings) = (vec![format!("{:?}", project.volumes)], Vec::new());
         for (key, service) in &project.services {
             request::validate_service(project, key, &mut warnings)?;
-            asked.push(format!(
+            requests.push(format!(
                 "{:?}",
                 request::to_create_container(project, key, ContainerInstance::Number(1), &present)?
             ));
             let files = collect_inline_secret_files(project, key)?
                 .into_iter()
                 .map(|file| (file.path, file.text, file.mode, file.owner));
-            asked.push(format!("{:?}", files.collect::<Vec<_>>()));
-            // What is done before there is a container, and once it runs.
-            asked.push(format!("{:?} {:?} {}", service.build, service.pull_policy, desired_replica_count(service)));
-            asked.push(format!("{:?} {:?} {:?}", service.attach, service.post_start, service.pre_stop));
+            requests.push(format!("{:?}", files.collect::<Vec<_>>()));
+            // Settings that apply before the container exists or after it has started.
+            requests.push(format!("{:?} {:?} {}", service.build, service.pull_policy, desired_replica_count(service)));
+            requests.push(format!("{:?} {:?} {:?}", service.attach, service.post_start, service.pre_stop));
         }
         let networks = project.networks.values().map(|one| to_network_request(one, one.labels.clone(), "bridge"));
-        asked.extend(networks.map(|network| format!("{network:?}")));
-        Ok((asked.join("\n"), warnings.iter().map(Warning::to_string).collect()))
+        requests.extend(networks.map(|network| format!("{network:?}")));
+        Ok((requests.join("\n"), warnings.iter().map(Warning::to_string).collect()))
     }
 
     #[test]
-    fn one_machine_drops_no_key_in_silence() {
-        // It publishes ports in one way, and their names are for people.
-        assert_eq!(dropped(asked), ["services.web.ports.mode", "services.web.ports.name"]);
+    fn single_host_compose_ignores_no_key_silently() {
+        // A single host has only one publish mode, and port names are informational.
+        assert_eq!(dropped(requests_for), ["services.web.ports.mode", "services.web.ports.name"]);
     }
 
     #[test]
-    fn volumes_without_a_name_are_handed_on() {
+    fn compose_recreate_inherits_anonymous_volumes() {
         let volume = |source: &str, target: &str| Mount {
             kind: "volume".to_owned(),
             source: source.to_owned(),
@@ -551,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_was_to_be_removed_is_known() {
+    fn compose_detects_leftover_container_that_has_a_replacement() {
         let member = |name: &str, number: u64| {
             let container = Summary { names: vec![format!("/{name}")], ..Summary::default() };
             Member { service: "web".to_owned(), number, is_one_off: false, container }
@@ -563,19 +574,19 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_was_not_replaced_is_known_by_its_id() {
-        let named = |name: &str| {
+    fn compose_recovers_original_name_from_id_prefixed_container_name() {
+        let member = |name: &str| {
             let container = Summary { id: "0a1b".to_owned(), names: vec![format!("/{name}")], ..Summary::default() };
             Member { service: "web".to_owned(), number: 1, is_one_off: false, container }
         };
-        assert_eq!(name_before_replacement(&named("0a1b_app-web-1")), Some("app-web-1"));
-        assert_eq!(name_before_replacement(&named("app-web-1")), None);
-        assert_eq!(name_before_replacement(&named("2c3d_app-web-1")), None, "somebody calls it so");
+        assert_eq!(name_before_replacement(&member("0a1b_app-web-1")), Some("app-web-1"));
+        assert_eq!(name_before_replacement(&member("app-web-1")), None);
+        assert_eq!(name_before_replacement(&member("2c3d_app-web-1")), None, "somebody calls it so");
     }
 
     #[test]
-    fn only_an_address_that_is_named_is_in_the_way() {
-        let asks = |attachment: &str| {
+    fn compose_ipv4_address_counts_as_static_address_but_alias_does_not() {
+        let is_static = |attachment: &str| {
             let text = format!("services:\n  web:\n    image: a\n    networks: {{default: {attachment}}}\n");
             let request = request::to_create_container(
                 &project(&text),
@@ -585,12 +596,12 @@ mod tests {
             );
             requests_static_address(&request.unwrap())
         };
-        assert!(asks("{ipv4_address: 10.0.0.5}"));
-        assert!(!asks("{aliases: [other]}"));
+        assert!(is_static("{ipv4_address: 10.0.0.5}"));
+        assert!(!is_static("{aliases: [other]}"));
     }
 
     #[test]
-    fn what_is_written_in_the_file_is_given_to_the_container() {
+    fn compose_inline_config_is_archived_and_external_secret_is_rejected() {
         let text = "services:\n  web:\n    image: a\n    configs: [{source: page, target: /srv/page, mode: 0400, uid: \"7\"}]\n    \
                     secrets: [s]\nconfigs:\n  page: {content: hello}\nsecrets:\n  s: {external: true}\n";
         let error = collect_inline_secret_files(&project(text), "web").map(drop).unwrap_err().to_string();

@@ -96,8 +96,8 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that is not connected, unless it is forced.
     pub async fn disconnect_network(&self, network: &str, request: &DisconnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
-        let lent = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
-        self.release_address_leases(&lent).await;
+        let address_leases = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
+        self.release_address_leases(&address_leases).await;
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl Engine {
             )));
         }
         match runtime.disconnect_network(&record.id, network) {
-            Ok(left) => Ok(leases::endpoint_leases(&record, &[left])),
+            Ok(endpoint) => Ok(leases::endpoint_leases(&record, &[endpoint])),
             Err(error) => Err(error.into()),
         }
     }

@@ -44,7 +44,7 @@ pub enum CreateProgress {
 pub struct PendingContainer {
     runtime: Runtime,
     read: config::ParsedConfig,
-    /// Which of its endpoints are on networks of the swarm.
+    /// Indexes of the endpoints that are on swarm networks.
     overlays: Vec<usize>,
 }
 
@@ -65,7 +65,7 @@ impl Engine {
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
         match run_blocking(move || engine.begin_container_creation(&request)).await? {
-            CreateProgress::Made(made) => Ok(made),
+            CreateProgress::Made(created) => Ok(created),
             CreateProgress::OnOverlays(unfinished) => self.finish_container_creation(*unfinished).await,
         }
     }
@@ -150,8 +150,8 @@ mod tests {
     use super::*;
     use skep_test_support::docker_fields::HOST_CONFIG;
 
-    /// Something to ask for by each field.
-    const ASKED: &str = r#"{
+    /// A non-default value for every field.
+    const SAMPLE_VALUES: &str = r#"{
         "CpuShares": 512, "Memory": 67108864, "CgroupParent": "/a", "BlkioWeight": 500, "CpuPeriod": 50000, "CpuQuota": 20000,
         "BlkioWeightDevice": [{"Path": "/dev/sda", "Weight": 300}], "BlkioDeviceReadBps": [{"Path": "/dev/sda", "Rate": 1}],
         "BlkioDeviceWriteBps": [{"Path": "/dev/sda", "Rate": 1}], "BlkioDeviceReadIOps": [{"Path": "/dev/sda", "Rate": 1}],
@@ -177,40 +177,40 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_asked_of_the_machine_is_understood_or_refused_by_name() {
+    fn every_host_config_field_takes_effect_or_is_rejected_by_name() {
         let directory = tempfile::tempdir().unwrap();
         let runtime = runtime(directory.path());
-        let understood = |host: Value| {
+        let parse = |host: Value| {
             let body = serde_json::from_value(json!({"Image": "a", "HostConfig": host})).unwrap();
             parse_container_request(&runtime, &CreateContainer { body, ..CreateContainer::default() })
                 .map(|read| read.config)
         };
-        let nothing = understood(json!({})).unwrap();
-        let asked: Value = serde_json::from_str(ASKED).unwrap();
-        // The client writes that file.
+        let nothing = parse(json!({})).unwrap();
+        let values: Value = serde_json::from_str(SAMPLE_VALUES).unwrap();
+        // The client writes `ContainerIDFile` itself.
         for name in HOST_CONFIG.split_whitespace().filter(|name| *name != "ContainerIDFile") {
-            assert!(!asked[name].is_null(), "nothing asks for {name}");
-            match understood(json!({ name: asked[name] })) {
+            assert!(!values[name].is_null(), "nothing asks for {name}");
+            match parse(json!({ name: values[name] })) {
                 Ok(config) => assert_ne!(config, nothing, "{name} is left out in silence"),
                 Err(error) => {
-                    let words = error.to_string().replace(' ', "").to_lowercase();
-                    assert!(words.contains(&name.to_lowercase()), "{name}: {error}");
+                    let message = error.to_string().replace(' ', "").to_lowercase();
+                    assert!(message.contains(&name.to_lowercase()), "{name}: {error}");
                 }
             }
         }
     }
 
     #[test]
-    fn what_is_below_a_directory_to_be_read_is_as_the_caller_has_it() {
+    fn read_only_bind_submounts_are_writable_only_on_request() {
         let directory = tempfile::tempdir().unwrap();
         let runtime = runtime(directory.path());
-        let below = |binds_writable_below| {
+        let writable_submounts = |binds_writable_below| {
             let body = serde_json::from_str(r#"{"Image":"a","HostConfig":{"Binds":["/h:/x:ro","/h:/y"]}}"#).unwrap();
             let request = CreateContainer { binds_writable_below, body, ..CreateContainer::default() };
             let mounts = parse_container_request(&runtime, &request).unwrap().config.mounts;
             let is_writable = |mount: &MountSpec| matches!(mount.kind, MountType::Bind { writable_below: true, .. });
             mounts.iter().map(is_writable).collect::<Vec<_>>()
         };
-        assert_eq!((below(false), below(true)), (vec![false, false], vec![true, false]));
+        assert_eq!((writable_submounts(false), writable_submounts(true)), (vec![false, false], vec![true, false]));
     }
 }

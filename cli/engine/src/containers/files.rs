@@ -74,23 +74,27 @@ impl Engine {
         })
     }
 
-    /// Calls `tell` for each file that differs from the container's image, directories before their contents.
+    /// Calls `on_change` for each file that differs from the container's image, directories before their contents.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or `tell` fails.
-    pub fn container_changes(&self, name: &str, tell: &mut (dyn FnMut(Change) -> io::Result<()> + Send)) -> Result<()> {
+    /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or `on_change` fails.
+    pub fn container_changes(
+        &self,
+        name: &str,
+        on_change: &mut (dyn FnMut(Change) -> io::Result<()> + Send),
+    ) -> Result<()> {
         let kind = |kind: ChangeKind| match kind {
             ChangeKind::Modified => 0,
             ChangeKind::Added => 1,
             ChangeKind::Deleted => 2,
         };
-        let mut tell = |change: &skep_runtime::Change<'_>| {
-            tell(Change { path: format!("/{}", change.path.display()), kind: kind(change.kind) })
+        let mut on_change = |change: &skep_runtime::Change<'_>| {
+            on_change(Change { path: format!("/{}", change.path.display()), kind: kind(change.kind) })
         };
-        Ok(self.runtime()?.changes(name, &mut tell)?)
+        Ok(self.runtime()?.changes(name, &mut on_change)?)
     }
 
-    /// Writes a container's files to `archive`, without what is mounted into it.
+    /// Writes a container's files to `archive`, excluding its mounts.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`]; a file cannot be read, or the archive cannot be written.
@@ -126,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_as_go_writes_them() {
+    fn unix_file_mode_converts_to_go_file_mode() {
         assert_eq!(to_go_file_mode(0o100_644), 0o644);
         assert_eq!(to_go_file_mode(0o041_777), 0x8010_01ff);
         assert_eq!(to_go_file_mode(0o120_777), 0x0800_01ff);

@@ -58,26 +58,29 @@ impl Engine {
 /// Adds the IDs of networks on which the container has no interface: `host`, `none`, and all those of a stopped container.
 /// Portainer disconnects by these IDs.
 fn fill_network_ids(runtime: &skep_runtime::Runtime, endpoints: &[EndpointConfig], settings: &mut NetworkSettings) {
-    for (name, shown) in settings.networks.iter_mut().filter(|(_, shown)| shown.network_id.is_empty()) {
-        shown.network_id = match endpoints.iter().find(|endpoint| endpoint.network_name.as_ref() == Some(name)) {
-            Some(endpoint) => endpoint.network.clone(),
-            None => runtime.net().networks().get(name).map(|network| network.id.to_string()).unwrap_or_default(),
-        };
+    for (name, endpoint_settings) in
+        settings.networks.iter_mut().filter(|(_, endpoint_settings)| endpoint_settings.network_id.is_empty())
+    {
+        endpoint_settings.network_id =
+            match endpoints.iter().find(|endpoint| endpoint.network_name.as_ref() == Some(name)) {
+                Some(endpoint) => endpoint.network.clone(),
+                None => runtime.net().networks().get(name).map(|network| network.id.to_string()).unwrap_or_default(),
+            };
     }
 }
 
 fn to_docker_container(details: ContainerDetails, volumes: &Volumes) -> Container {
     let ContainerDetails { record, state, sandbox, files, cgroup_parent, labels } = details;
     let (process_label, mount_label) = labels.unwrap_or_default();
-    let mut words = record.resolved.entrypoint.iter().chain(&record.resolved.cmd).cloned();
+    let mut argv = record.resolved.entrypoint.iter().chain(&record.resolved.cmd).cloned();
     let log_path = if matches!(record.config.log.driver.as_str(), "" | "json-file") {
         path_to_string(&files.log)
     } else {
         String::new()
     };
     let derived = Container {
-        path: words.next().unwrap_or_default(),
-        args: words.collect(),
+        path: argv.next().unwrap_or_default(),
+        args: argv.collect(),
         state: to_docker_state(&state),
         image: record.image_id.clone(),
         resolv_conf_path: path_to_string(&files.resolv_conf),
@@ -109,8 +112,8 @@ fn path_to_string(path: &Path) -> String {
 
 /// The container's AppArmor profile; none if the kernel has no AppArmor.
 fn effective_apparmor_profile(config: &ContainerConfig) -> String {
-    let asked = config.security_opt.iter().rev().find_map(|option| option.strip_prefix("apparmor="));
-    match asked {
+    let requested = config.security_opt.iter().rev().find_map(|option| option.strip_prefix("apparmor="));
+    match requested {
         _ if !apparmor::is_enabled() => String::new(),
         Some(profile) => profile.to_owned(),
         None if config.privileged => "unconfined".to_owned(),
@@ -198,9 +201,9 @@ fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {
 }
 
 fn mounts_to_host_config(config: &ContainerConfig) -> HostConfig {
-    let shown =
+    let convert =
         if config.labels.contains_key(TASK_LABEL) { mounts::to_task_host_config } else { mounts::to_host_config };
-    shown(&config.mounts)
+    convert(&config.mounts)
 }
 
 fn to_docker_config(record: &ContainerRecord) -> Config {
@@ -267,12 +270,12 @@ fn to_docker_port_bindings(record: &ContainerRecord) -> Named<Option<Vec<PortBin
 
 fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> HostConfig {
     let config = &record.config;
-    let given = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
+    let or_private = |text: &str| if text.is_empty() { "private" } else { text }.to_owned();
     let addresses = config.dns.iter().map(ToString::to_string).collect();
     let [masked, read_only] = config.system_paths();
     // For a privileged container, Docker shows these lists only if they were requested.
-    let guarded = |paths: Vec<String>, asked: &Option<Vec<String>>| {
-        Some(Some(paths).filter(|_| !config.privileged || asked.is_some()))
+    let guarded = |paths: Vec<String>, requested: &Option<Vec<String>>| {
+        Some(Some(paths).filter(|_| !config.privileged || requested.is_some()))
     };
     HostConfig {
         log_config: LogConfig { kind: config.log.driver.clone(), config: Some(config.log.options.clone()) },
@@ -283,7 +286,7 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
         volumes_from: Some(none_if_empty(&config.volumes_from)),
         cap_add: Some(none_if_empty(&config.cap_add)),
         cap_drop: Some(none_if_empty(&config.cap_drop)),
-        cgroupns_mode: given(&config.cgroupns_mode),
+        cgroupns_mode: or_private(&config.cgroupns_mode),
         dns: Some(Some(addresses)),
         dns_options: Some(Some(config.dns_options.clone())),
         dns_search: Some(Some(config.dns_search.clone())),
@@ -291,7 +294,7 @@ fn to_docker_host_config(record: &ContainerRecord, cgroup_parent: String) -> Hos
         group_add: Some(none_if_empty(&config.group_add)),
         links: Some(none_if_empty(&format_legacy_links(record))),
         init: config.init.map(Some),
-        ipc_mode: given(&config.ipc_mode),
+        ipc_mode: or_private(&config.ipc_mode),
         oom_score_adj: Some(config.oom_score_adj.unwrap_or(0)),
         pid_mode: config.pid_mode.clone(),
         privileged: config.privileged,
@@ -380,53 +383,57 @@ fn format_network_mode(config: &ContainerConfig) -> String {
 }
 
 fn to_docker_network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox>) -> NetworkSettings {
+    // Start from the configured endpoints, which a stopped container also has, then add the sandbox's live state.
     let mut settings = NetworkSettings::default();
     for name in record.network_names() {
         settings.networks.insert(name, default_endpoint_settings());
     }
-    for (asked, name) in record.config.endpoints.iter().zip(record.network_names()) {
-        if let Some(shown) = settings.networks.get_mut(&name) {
-            shown.aliases = none_if_empty(&asked.aliases);
-            shown.mac_address = asked.mac.clone().unwrap_or_default();
-            let links = asked.links.iter().filter(|_| name != "bridge");
-            shown.links =
+    for (requested, name) in record.config.endpoints.iter().zip(record.network_names()) {
+        if let Some(endpoint) = settings.networks.get_mut(&name) {
+            endpoint.aliases = none_if_empty(&requested.aliases);
+            endpoint.mac_address = requested.mac.clone().unwrap_or_default();
+            let links = requested.links.iter().filter(|_| name != "bridge");
+            endpoint.links =
                 none_if_empty(&links.map(|link| format!("{}:{}", link.container, link.alias)).collect::<Vec<_>>());
-            shown.gw_priority = Some(asked.gateway_priority);
-            shown.driver_opts = networks::to_docker_driver_options(asked);
-            let link_local: Vec<String> = asked.link_local.iter().map(IpAddr::to_string).collect();
-            let asked = EndpointAddresses {
-                ipv4_address: asked.address.filter(|_| !asked.address_is_assigned).map(|address| address.to_string()),
-                ipv6_address: asked.ipv6_address.map(|address| address.to_string()),
+            endpoint.gw_priority = Some(requested.gateway_priority);
+            endpoint.driver_opts = networks::to_docker_driver_options(requested);
+            let link_local: Vec<String> = requested.link_local.iter().map(IpAddr::to_string).collect();
+            let requested = EndpointAddresses {
+                ipv4_address: requested
+                    .address
+                    .filter(|_| !requested.address_is_assigned)
+                    .map(|address| address.to_string()),
+                ipv6_address: requested.ipv6_address.map(|address| address.to_string()),
                 link_local_ips: (!link_local.is_empty()).then_some(link_local),
             };
-            shown.ipam_config = (asked != EndpointAddresses::default()).then_some(asked);
+            endpoint.ipam_config = (requested != EndpointAddresses::default()).then_some(requested);
         }
     }
     let Some(sandbox) = sandbox else { return settings };
     settings.sandbox_id.clone_from(&record.id);
     settings.sandbox_key = path_to_string(&sandbox.namespace);
     settings.ports = to_docker_port_map(record, sandbox);
-    for (name, shown) in endpoints_by_network(&record.id, sandbox) {
-        let known = settings.networks.remove(&name).unwrap_or_else(default_endpoint_settings);
-        let shown = EndpointSettings {
-            aliases: known.aliases,
-            links: known.links,
-            gw_priority: known.gw_priority,
-            ipam_config: known.ipam_config,
-            driver_opts: known.driver_opts,
-            ..shown
+    for (name, endpoint) in endpoints_by_network(&record.id, sandbox) {
+        let configured = settings.networks.remove(&name).unwrap_or_else(default_endpoint_settings);
+        let endpoint = EndpointSettings {
+            aliases: configured.aliases,
+            links: configured.links,
+            gw_priority: configured.gw_priority,
+            ipam_config: configured.ipam_config,
+            driver_opts: configured.driver_opts,
+            ..endpoint
         };
         if name == "bridge" {
-            settings.gateway.clone_from(&shown.gateway);
-            settings.ip_address.clone_from(&shown.ip_address);
-            settings.ip_prefix_len = shown.ip_prefix_len;
-            settings.ipv6_gateway = Some(shown.ipv6_gateway.clone());
-            settings.global_ipv6_address = Some(shown.global_ipv6_address.clone());
-            settings.global_ipv6_prefix_len = Some(shown.global_ipv6_prefix_len);
-            settings.mac_address.clone_from(&shown.mac_address);
-            settings.endpoint_id.clone_from(&shown.endpoint_id);
+            settings.gateway.clone_from(&endpoint.gateway);
+            settings.ip_address.clone_from(&endpoint.ip_address);
+            settings.ip_prefix_len = endpoint.ip_prefix_len;
+            settings.ipv6_gateway = Some(endpoint.ipv6_gateway.clone());
+            settings.global_ipv6_address = Some(endpoint.global_ipv6_address.clone());
+            settings.global_ipv6_prefix_len = Some(endpoint.global_ipv6_prefix_len);
+            settings.mac_address.clone_from(&endpoint.mac_address);
+            settings.endpoint_id.clone_from(&endpoint.endpoint_id);
         }
-        settings.networks.insert(name, shown);
+        settings.networks.insert(name, endpoint);
     }
     settings
 }
@@ -439,23 +446,25 @@ fn default_endpoint_settings() -> EndpointSettings {
 /// every address here as one where the container can be reached.
 pub(super) fn endpoints_by_network(id: &str, sandbox: &Sandbox) -> impl Iterator<Item = (String, EndpointSettings)> {
     let is_alone = sandbox.endpoints.len() == 1;
-    sandbox.endpoints.iter().filter(move |leg| is_alone || leg.network_name != skep_net::GATEWAY_BRIDGE).map(|leg| {
-        let ipv6 = leg.ipv6.as_ref();
-        let shown = EndpointSettings {
-            mac_address: leg.mac.to_string(),
-            network_id: leg.network.to_string(),
-            endpoint_id: format!("{}-{}", short_id(id), leg.interface),
-            gateway: leg.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
-            ip_address: leg.ipv4().map(|address| address.addr().to_string()).unwrap_or_default(),
-            ip_prefix_len: leg.ipv4().map_or(0, |address| address.prefix_len()),
-            ipv6_gateway: ipv6.and_then(|ipv6| ipv6.gateway).map(|gateway| gateway.to_string()).unwrap_or_default(),
-            global_ipv6_address: ipv6.map(|ipv6| ipv6.address.addr().to_string()).unwrap_or_default(),
-            global_ipv6_prefix_len: ipv6.map_or(0, |ipv6| ipv6.address.prefix_len()),
-            dns_names: Some(none_if_empty(&leg.aliases)),
-            ..default_endpoint_settings()
-        };
-        (leg.network_name.clone(), shown)
-    })
+    sandbox.endpoints.iter().filter(move |endpoint| is_alone || endpoint.network_name != skep_net::GATEWAY_BRIDGE).map(
+        |endpoint| {
+            let ipv6 = endpoint.ipv6.as_ref();
+            let settings = EndpointSettings {
+                mac_address: endpoint.mac.to_string(),
+                network_id: endpoint.network.to_string(),
+                endpoint_id: format!("{}-{}", short_id(id), endpoint.interface),
+                gateway: endpoint.gateway.map(|gateway| gateway.to_string()).unwrap_or_default(),
+                ip_address: endpoint.ipv4().map(|address| address.addr().to_string()).unwrap_or_default(),
+                ip_prefix_len: endpoint.ipv4().map_or(0, |address| address.prefix_len()),
+                ipv6_gateway: ipv6.and_then(|ipv6| ipv6.gateway).map(|gateway| gateway.to_string()).unwrap_or_default(),
+                global_ipv6_address: ipv6.map(|ipv6| ipv6.address.addr().to_string()).unwrap_or_default(),
+                global_ipv6_prefix_len: ipv6.map_or(0, |ipv6| ipv6.address.prefix_len()),
+                dns_names: Some(none_if_empty(&endpoint.aliases)),
+                ..default_endpoint_settings()
+            };
+            (endpoint.network_name.clone(), settings)
+        },
+    )
 }
 
 fn to_docker_port_map(record: &ContainerRecord, sandbox: &Sandbox) -> BTreeMap<String, Option<Vec<PortBinding>>> {

@@ -97,7 +97,7 @@ impl Engine {
         Ok(leases)
     }
 
-    /// `None` for an endpoint that turns out to be on a network of this machine.
+    /// Returns `None` if the endpoint turns out to be on a local network.
     async fn acquire_address_lease(
         &self,
         runtime: &Runtime,
@@ -118,7 +118,7 @@ impl Engine {
                     endpoint.network = view.id.to_string();
                     return Ok(None);
                 }
-                // A worker learns what the swarm has by asking for an address.
+                // A worker finds out whether the swarm has the network only by requesting an address.
                 Err(error) if error.kind() != ErrorKind::NotAManager => return Err(error),
                 _ => {}
             }
@@ -136,8 +136,8 @@ impl Engine {
             aliases: collect_dns_aliases(id, name, hostname, endpoint),
             address: endpoint.address.map(|address| address.to_string()).unwrap_or_default(),
         };
-        let answer = match client.create_attachment(request).await {
-            Ok(answer) => answer,
+        let response = match client.create_attachment(request).await {
+            Ok(response) => response,
             Err(error) => {
                 // Rejected, so nothing was leased. After a broken connection the marker stays, and the janitor checks
                 // again.
@@ -154,8 +154,8 @@ impl Engine {
                 });
             }
         };
-        let address = parse_leased_address(&answer);
-        let network = answer.network.unwrap_or_default();
+        let address = parse_leased_address(&response);
+        let network = response.network.unwrap_or_default();
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: id.to_owned(), network: network.id.clone() };
@@ -168,10 +168,17 @@ impl Engine {
         endpoint.overlay = config_from.is_empty();
         endpoint.network_name = Some(network_name.clone());
         endpoint.address_is_assigned = endpoint.overlay && endpoint.address.is_none();
-        let sealed = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
+        let encrypted_network = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
         let arrived = match endpoint.overlay {
             true => {
-                wait_for_overlay(runtime.net(), id, &endpoint.network, *endpoint.address.insert(address?), sealed).await
+                wait_for_overlay(
+                    runtime.net(),
+                    id,
+                    &endpoint.network,
+                    *endpoint.address.insert(address?),
+                    encrypted_network,
+                )
+                .await
             }
             false => wait_for_node_local_network(runtime.net(), &endpoint.network, &config_from).await,
         };
@@ -218,8 +225,8 @@ fn collect_dns_aliases(id: &str, name: &str, hostname: Option<&str>, endpoint: &
     others.into_iter().map(str::to_owned).collect()
 }
 
-fn parse_leased_address(answer: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
-    let address = answer.attachment.as_ref().map_or("", |attachment| &attachment.address);
+fn parse_leased_address(response: &CreateAttachmentResponse) -> Result<Ipv4Addr> {
+    let address = response.attachment.as_ref().map_or("", |attachment| &attachment.address);
     let bare = address.split('/').next().unwrap_or_default();
     bare.parse()
         .map_err(|_| Error::new(ErrorKind::Internal, format!("the swarm allocated an invalid address {address:?}")))
@@ -230,17 +237,17 @@ fn network_not_found_error(network: &str) -> Error {
 }
 
 /// Waits for the agent to set up the overlay for this lease. That the network exists means nothing until the node knows
-/// of the lease: it may be about to be removed with its last container. `sealed` is its name, if it is encrypted.
+/// of the lease: it may be about to be removed with its last container. `encrypted_network` is its name, if it is encrypted.
 async fn wait_for_overlay(
     net: &Net,
     container: &str,
     network: &str,
     address: Ipv4Addr,
-    sealed: Option<&str>,
+    encrypted_network: Option<&str>,
 ) -> Result<()> {
     let id = NetworkId::new(network)?;
     let has_come = || net.is_address_leased(&id, address, short_id(container)).map_err(Error::from);
-    if let Some(name) = sealed
+    if let Some(name) = encrypted_network
         && tokio::time::timeout(ENCRYPTION_PROBE_DELAY, wait_for_network(net, network, has_come)).await.is_err()
     {
         net.check_encryption_support(name)?;
@@ -256,17 +263,17 @@ async fn wait_for_node_local_network(net: &Net, network: &str, settings: &str) -
     wait_for_network(net, network, || Ok(net.networks().get(network).is_ok())).await
 }
 
-async fn wait_for_network(net: &Net, network: &str, has_come: impl Fn() -> Result<bool>) -> Result<()> {
+async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Result<bool>) -> Result<()> {
     let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
-    let mut begun = None;
+    let mut waiting_since = None;
     loop {
-        // A network is on record before it is made, and also where that fails.
-        let (is_known, now) = (has_come()?, tokio::time::Instant::now());
+        // A network is recorded before it is created, and even if creation fails.
+        let (is_known, now) = (is_recorded()?, tokio::time::Instant::now());
         let outcome = net.load_network_outcomes().map_or(Some(None), |mut all| all.remove(network));
-        let mut is_late = || now > *begun.get_or_insert(now) + OUTCOME_TIMEOUT;
+        let mut is_late = || now > *waiting_since.get_or_insert(now) + OUTCOME_TIMEOUT;
         match outcome {
             Some(None) if is_known => return Ok(()),
-            // One that is not even on record may wait for another to go, whose tasks take their time.
+            // A network that is not recorded yet may be waiting for the removal of another, whose tasks are slow to stop.
             Some(Some(reason)) if is_known && is_late() || now > deadline => {
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
@@ -298,24 +305,25 @@ pub(crate) fn endpoint_leases(record: &ContainerRecord, endpoints: &[EndpointCon
     if record.is_task() {
         return Vec::new();
     }
-    let lent = endpoints.iter().filter(|endpoint| is_swarm_endpoint(endpoint));
-    lent.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
+    let leased = endpoints.iter().filter(|endpoint| is_swarm_endpoint(endpoint));
+    leased.map(|endpoint| Lease { container: record.id.clone(), network: endpoint.network.clone() }).collect()
 }
 
 /// Whether a task's container is on an overlay because its service is. `network` is a name or an ID prefix.
 pub(crate) fn is_attached_by_service(engine: &Engine, record: &ContainerRecord, network: &str) -> bool {
-    let is_lent = |own: &EndpointConfig| {
-        Lease { container: record.id.clone(), network: own.network.clone() }.marker_path(engine).exists()
+    let is_leased = |endpoint: &EndpointConfig| {
+        Lease { container: record.id.clone(), network: endpoint.network.clone() }.marker_path(engine).exists()
     };
-    record.is_task() && find_swarm_endpoint(record, network).is_some_and(|own| !is_lent(own))
+    record.is_task() && find_swarm_endpoint(record, network).is_some_and(|endpoint| !is_leased(endpoint))
 }
 
 /// A container's endpoint on a swarm network, by name or ID prefix: a killed command's marker names the network as the
 /// user did.
 fn find_swarm_endpoint<'a>(record: &'a ContainerRecord, network: &str) -> Option<&'a EndpointConfig> {
-    let is_it =
-        |own: &&EndpointConfig| own.network.starts_with(network) || own.network_name.as_deref() == Some(network);
-    record.config.endpoints.iter().filter(|own| is_swarm_endpoint(own)).find(is_it)
+    let is_match = |endpoint: &&EndpointConfig| {
+        endpoint.network.starts_with(network) || endpoint.network_name.as_deref() == Some(network)
+    };
+    record.config.endpoints.iter().filter(|endpoint| is_swarm_endpoint(endpoint)).find(is_match)
 }
 
 /// Only endpoints on swarm networks store the network by ID, with its name in a separate field.

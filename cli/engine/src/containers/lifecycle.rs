@@ -34,8 +34,8 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for an invalid signal.
-    pub fn stop_container(&self, name_or_id: &str, how: &StopOptions) -> Result<()> {
-        Ok(self.runtime()?.stop(name_or_id, how)?)
+    pub fn stop_container(&self, name_or_id: &str, options: &StopOptions) -> Result<()> {
+        Ok(self.runtime()?.stop(name_or_id, options)?)
     }
 
     /// Stops all containers and the proxy for a host shutdown. Containers restart after boot according to their restart policies.
@@ -51,11 +51,11 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::stop_container`] and [`Self::start_container`].
-    pub fn restart_container(&self, name_or_id: &str, how: &StopOptions) -> Result<Vec<String>> {
-        Ok(self.runtime()?.restart(name_or_id, how)?)
+    pub fn restart_container(&self, name_or_id: &str, options: &StopOptions) -> Result<Vec<String>> {
+        Ok(self.runtime()?.restart(name_or_id, options)?)
     }
 
-    /// Sends a signal to a container's first process.
+    /// Sends a signal to a container's init process.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run.
@@ -79,7 +79,7 @@ impl Engine {
         Ok(self.runtime()?.unpause(name_or_id)?)
     }
 
-    /// Gives a container another name.
+    /// Renames a container.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for a name that is taken.
@@ -87,7 +87,7 @@ impl Engine {
         Ok(self.runtime()?.rename(name_or_id, name)?)
     }
 
-    /// Waits until a container has ended for good; returns its exit code.
+    /// Waits for a container's final exit and returns its exit code.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`].

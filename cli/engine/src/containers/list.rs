@@ -65,7 +65,7 @@ impl Engine {
     /// container that it names.
     pub fn list_containers(&self, request: &ListContainers) -> Result<Vec<Summary>> {
         let runtime = self.runtime()?;
-        let wanted = ContainerFilter::parse(&runtime, request)?;
+        let filter = ContainerFilter::parse(&runtime, request)?;
         let mut containers = match request.brief && request.filters.values("network").is_empty() {
             true => runtime.list(true)?,
             false => runtime.list_with_networks(true)?,
@@ -79,7 +79,7 @@ impl Engine {
                     .push(format!("/{}/{}", container.name, link.alias));
             }
         }
-        containers.retain(|container| wanted.matches(container));
+        containers.retain(|container| filter.matches(container));
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
         let listed = containers.into_iter().map(|container| {
@@ -99,7 +99,7 @@ struct ContainerFilter<'a> {
     before: Option<Timestamp>,
     since: Option<Timestamp>,
     ancestors: Vec<AncestorFilter>,
-    /// The names of networks that may be given by their ids.
+    /// Resolved names of the filter's networks, which may be specified by ID.
     networks: BTreeMap<&'a str, String>,
 }
 
@@ -110,14 +110,15 @@ impl<'a> ContainerFilter<'a> {
         filters.validate_values("status", &STATES)?;
         filters.validate_values("health", &HEALTH)?;
         filters.validate_values_with("exited", |code| code.parse::<i32>().is_ok())?;
-        filters.validate_values_with("is-task", |wanted| parse_go_bool(wanted).is_some())?;
+        filters.validate_values_with("is-task", |value| parse_go_bool(value).is_some())?;
         filters.validate_values_with("publish", |ports| parse_exposed(ports).is_some())?;
         filters.validate_values_with("expose", |ports| parse_exposed(ports).is_some())?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(Some(runtime.record(name)?.0.created))
         };
-        let network = |given: &'a String| Some((given.as_str(), runtime.net().networks().get(given).ok()?.name));
+        let network =
+            |name_or_id: &'a String| Some((name_or_id.as_str(), runtime.net().networks().get(name_or_id).ok()?.name));
         let about_ended = !filters.values("status").is_empty() || !filters.values("exited").is_empty();
         Ok(Self {
             names: filters.names("name")?,
@@ -152,30 +153,30 @@ impl<'a> ContainerFilter<'a> {
             && filters.any_value_matches("network", |network| self.is_on_network(container, network))
             && filters.any_value_matches("publish", |ports| publishes_port_in_range(container, ports))
             && filters.any_value_matches("expose", |ports| exposes_port_in_range(container, ports))
-            && filters.any_value_matches("health", |wanted| wanted == health)
-            && filters.any_value_matches("is-task", |wanted| parse_go_bool(wanted) == Some(is_task))
+            && filters.any_value_matches("health", |value| value == health)
+            && filters.any_value_matches("is-task", |value| parse_go_bool(value) == Some(is_task))
     }
 
     /// The IDs of non-local networks are known only while the container runs.
     fn is_on_network(&self, container: &ContainerSummary, network: &str) -> bool {
-        let mut legs = container.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
+        let mut endpoints = container.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         container.networks.iter().any(|name| name == network || self.networks.get(network) == Some(name))
-            || legs.any(|leg| leg.network.to_string().starts_with(network))
+            || endpoints.any(|endpoint| endpoint.network.to_string().starts_with(network))
     }
 }
 
 /// The image of an `ancestor` filter.
 #[derive(Debug)]
 struct AncestorFilter {
-    given: String,
+    reference: String,
     name: Option<String>,
     id: Option<String>,
 }
 
 impl AncestorFilter {
-    fn parse(runtime: &Runtime, given: &str) -> Self {
-        let id = runtime.images().resolve(given).ok().map(|image| image.id.to_string());
-        Self { given: given.to_owned(), name: canonical_image_name(given), id }
+    fn parse(runtime: &Runtime, reference: &str) -> Self {
+        let id = runtime.images().resolve(reference).ok().map(|image| image.id.to_string());
+        Self { reference: reference.to_owned(), name: canonical_image_name(reference), id }
     }
 
     /// Whether a container with this image name and ID matches: it has the same image under any name, or was created
@@ -183,9 +184,9 @@ impl AncestorFilter {
     fn matches_image(&self, image: &str, image_id: &str) -> bool {
         let digits = |id: &'_ str| id.trim_start_matches("sha256:").to_owned();
         self.id.as_deref() == Some(image_id)
-            || image == self.given
+            || image == self.reference
             || self.name.is_some() && self.name == canonical_image_name(image)
-            || digits(image_id).starts_with(&digits(&self.given))
+            || digits(image_id).starts_with(&digits(&self.reference))
     }
 }
 
@@ -202,9 +203,9 @@ fn publishes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
 
 fn exposes_port_in_range(container: &ContainerSummary, ports: &str) -> bool {
     parse_exposed(ports).is_some_and(|(first, last, protocol)| {
-        let is_meant = |port: u16, other| (first..=last).contains(&port) && other == protocol;
-        container.ports().iter().any(|port| is_meant(port.container_port, port.protocol))
-            || exposed_ports(container).any(|(port, other)| is_meant(port, other))
+        let in_range = |port: u16, other| (first..=last).contains(&port) && other == protocol;
+        container.ports().iter().any(|port| in_range(port.container_port, port.protocol))
+            || exposed_ports(container).any(|(port, other)| in_range(port, other))
     })
 }
 
@@ -271,8 +272,8 @@ fn to_docker_summary(
 
 fn to_summary_networks(container: &ContainerSummary) -> SummaryNetworks {
     let mut networks: Named<_> = container.networks.iter().map(|name| (name.clone(), Default::default())).collect();
-    for (name, leg) in container.sandbox.iter().flat_map(|sandbox| endpoints_by_network(&container.id, sandbox)) {
-        networks.set(&name, leg);
+    for (name, endpoint) in container.sandbox.iter().flat_map(|sandbox| endpoints_by_network(&container.id, sandbox)) {
+        networks.set(&name, endpoint);
     }
     SummaryNetworks { networks }
 }
@@ -312,19 +313,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ancestor_is_known_by_every_name_of_it() {
-        let made_of = |image: &str, given: &str| {
-            let ancestor = AncestorFilter { given: given.to_owned(), name: canonical_image_name(given), id: None };
+    fn ancestor_filter_matches_any_form_of_image_name_or_id() {
+        let is_match = |image: &str, reference: &str| {
+            let ancestor =
+                AncestorFilter { reference: reference.to_owned(), name: canonical_image_name(reference), id: None };
             ancestor.matches_image(image, "sha256:0123456789abcdef")
         };
-        for given in ["alpine", "alpine:latest", "docker.io/library/alpine", "library/alpine", "0123456789ab"] {
-            assert!(made_of("alpine", given), "{given}");
+        for reference in ["alpine", "alpine:latest", "docker.io/library/alpine", "library/alpine", "0123456789ab"] {
+            assert!(is_match("alpine", reference), "{reference}");
         }
-        for given in ["alpine:3", "alpin", "quay.io/library/alpine", "1234"] {
-            assert!(!made_of("alpine", given), "{given}");
+        for reference in ["alpine:3", "alpin", "quay.io/library/alpine", "1234"] {
+            assert!(!is_match("alpine", reference), "{reference}");
         }
         let renamed = AncestorFilter {
-            given: "mine".to_owned(),
+            reference: "mine".to_owned(),
             name: canonical_image_name("mine"),
             id: Some("sha256:01".to_owned()),
         };

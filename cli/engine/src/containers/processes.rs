@@ -55,7 +55,7 @@ const COLUMNS: [(&[&str], &str, Cell); 22] = [
 ];
 
 impl Engine {
-    /// A container's processes, with the columns that options of ps(1) ask for.
+    /// Lists a container's processes, with the columns selected by ps(1) options.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that does not run,
@@ -96,17 +96,17 @@ fn build_process_table(columns: &[Column], processes: Vec<TopRow>) -> Top {
 fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
     let mut chosen = Vec::new();
     let mut layout: &[&str] = &PS_EF_COLUMNS;
-    let mut words = options.iter();
-    while let Some(word) = words.next() {
-        let mut letters = word.strip_prefix('-').unwrap_or(word).chars();
+    let mut args = options.iter();
+    while let Some(arg) = args.next() {
+        let mut letters = arg.strip_prefix('-').unwrap_or(arg).chars();
         while let Some(letter) = letters.next() {
             match letter {
                 'A' | 'a' | 'e' | 'w' | 'x' => {}
-                'f' if word.starts_with('-') => layout = &PS_EF_COLUMNS,
+                'f' if arg.starts_with('-') => layout = &PS_EF_COLUMNS,
                 'u' => layout = &PS_AUX_COLUMNS,
                 'o' => {
                     let rest = Some(letters.as_str()).filter(|rest| !rest.is_empty());
-                    let Some(list) = rest.or_else(|| words.next().map(String::as_str)) else {
+                    let Some(list) = rest.or_else(|| args.next().map(String::as_str)) else {
                         return Err(Error::bad_argument(
                             "option -o of ps needs the names of columns, as in: -o pid,cmd",
                         ));
@@ -116,7 +116,7 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
                 }
                 _ => {
                     return Err(Error::bad_argument(format!(
-                        "ps option {word} is not supported: use aux, -ef, or -o with column names"
+                        "ps option {arg} is not supported: use aux, -ef, or -o with column names"
                     )));
                 }
             }
@@ -129,12 +129,12 @@ fn parse_ps_options(options: &[String]) -> Result<Vec<Column>> {
 fn parse_column_spec(text: &str) -> Result<Column> {
     let (name, title) = text.split_once('=').map_or((text, None), |(name, title)| (name, Some(title)));
     let name = name.split(':').next().unwrap_or_default();
-    let Some((known, cell)) = find_column(name) else {
+    let Some((default_title, cell)) = find_column(name) else {
         let names: Vec<&str> = COLUMNS.iter().flat_map(|(names, ..)| names.iter().copied()).collect();
         let names = names.join(", ");
         return Err(Error::bad_argument(format!("ps column {name:?} is not supported: use one of {names}")));
     };
-    Ok((title.map_or(known, str::to_owned), cell))
+    Ok((title.map_or(default_title, str::to_owned), cell))
 }
 
 struct Process {
@@ -144,7 +144,7 @@ struct Process {
 }
 
 impl Process {
-    /// A field of /proc/PID/status; nothing once the process has ended.
+    /// A field of `/proc/PID/status`; empty once the process has exited.
     fn status_field(&self, field: &str) -> &str {
         let read = || fs::read_to_string(format!("/proc/{}/status", self.row.pid)).unwrap_or_default();
         let status = self.status.get_or_init(read);
@@ -165,7 +165,7 @@ impl Process {
         started.strftime(if self.age_seconds() < 86_400 { "%H:%M" } else { "%b%d" }).to_string()
     }
 
-    /// Its state, whether it leads a session, and whether it has several threads.
+    /// The process state, with flags for a session leader and a multithreaded process.
     fn format_stat_column(&self) -> String {
         let mut status: String = self.status_field("State").chars().take(1).collect();
         if self.status_field("NSsid").split_whitespace().next().is_some_and(|id| id.parse() == Ok(self.row.pid)) {
@@ -178,8 +178,8 @@ impl Process {
     }
 }
 
-fn format_percentage(part: u64, whole: u64) -> String {
-    let tenths = part.saturating_mul(1000) / whole.max(1);
+fn format_percentage(part: u64, total: u64) -> String {
+    let tenths = part.saturating_mul(1000) / total.max(1);
     format!("{}.{}", tenths / 10, tenths % 10)
 }
 
@@ -196,7 +196,7 @@ fn format_elapsed_time(seconds: u64) -> String {
     }
 }
 
-/// The name of one of the machine's own users, or the number.
+/// The host's user name for `uid`, or else the number.
 fn lookup_host_user_name(uid: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let id = uid.to_string();
@@ -214,15 +214,15 @@ mod tests {
     use super::*;
 
     fn titles(options: &str) -> String {
-        let words: Vec<String> = options.split_whitespace().map(str::to_owned).collect();
-        match parse_ps_options(&words) {
+        let args: Vec<String> = options.split_whitespace().map(str::to_owned).collect();
+        match parse_ps_options(&args) {
             Ok(columns) => columns.into_iter().map(|(title, _)| title).collect::<Vec<_>>().join(" "),
             Err(error) => error.to_string(),
         }
     }
 
     #[test]
-    fn options_of_ps_choose_the_columns() {
+    fn top_ps_options_select_columns() {
         let full = "UID PID PPID C STIME TTY TIME CMD";
         for options in ["", "-ef", "-e -f", "-A", "ax"] {
             assert_eq!(titles(options), full, "{options}");
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn every_column_has_something_to_say() {
+    fn top_renders_a_value_for_every_column() {
         let row = TopRow {
             uid: 0,
             pid: std::process::id().cast_signed(),

@@ -24,7 +24,7 @@ pub struct PruneContainers {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PrunedContainers {
-    /// Ids.
+    /// IDs of the removed containers.
     pub containers_deleted: Vec<String>,
     /// Bytes reclaimed.
     pub space_reclaimed: u64,
@@ -41,7 +41,7 @@ impl PruneContainers {
 }
 
 impl Engine {
-    /// Removes the containers that do not run.
+    /// Removes stopped containers.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
@@ -57,11 +57,11 @@ impl Engine {
             let waits = container.state.status == Status::Created
                 && container.state.error.is_empty()
                 && container.labels.contains_key(TASK_LABEL);
-            let wanted = stopped
+            let should_prune = stopped
                 && !waits
                 && until.is_none_or(|until| container.created < until)
                 && request.filters.matches_label_filters(&container.labels);
-            if !wanted {
+            if !should_prune {
                 continue;
             }
             let size = directory_size(&runtime.files(&container.id).upper).disk_bytes;

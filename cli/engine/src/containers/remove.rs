@@ -8,7 +8,7 @@ use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::Result;
 
-/// How a container is removed.
+/// Options for removing a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemoveContainer {
@@ -32,10 +32,10 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::Conflict`] for one that runs.
-    pub async fn remove_container(&self, name_or_id: &str, how: RemoveContainer) -> Result<()> {
+    pub async fn remove_container(&self, name_or_id: &str, options: RemoveContainer) -> Result<()> {
         let (engine, name) = (self.clone(), name_or_id.to_owned());
-        let lent = run_blocking(move || engine.begin_container_removal(&name, how)).await?;
-        self.release_address_leases(&lent).await;
+        let address_leases = run_blocking(move || engine.begin_container_removal(&name, options)).await?;
+        self.release_address_leases(&address_leases).await;
         Ok(())
     }
 
@@ -44,19 +44,19 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Self::remove_container`].
-    pub fn begin_container_removal(&self, name_or_id: &str, how: RemoveContainer) -> Result<Vec<leases::Lease>> {
+    pub fn begin_container_removal(&self, name_or_id: &str, options: RemoveContainer) -> Result<Vec<leases::Lease>> {
         let runtime = self.runtime()?;
-        let lent = match runtime.record(name_or_id) {
+        let address_leases = match runtime.record(name_or_id) {
             Ok((record, _)) => leases::container_leases(&record),
             Err(error) if error.is_not_found() => return Err(error.into()),
-            // One that cannot be read can be removed.
+            // A container with an unreadable record can still be removed.
             Err(_) => Vec::new(),
         };
-        match runtime.remove(name_or_id, &RemoveOptions { force: how.force, volumes: how.volumes }) {
+        match runtime.remove(name_or_id, &RemoveOptions { force: options.force, volumes: options.volumes }) {
             // It was removed concurrently.
-            Err(error) if how.force && error.is_not_found() => {}
+            Err(error) if options.force && error.is_not_found() => {}
             removed => removed?,
         }
-        Ok(lent)
+        Ok(address_leases)
     }
 }

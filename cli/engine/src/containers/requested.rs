@@ -18,9 +18,9 @@ use crate::docker::create::{Config, CreateRequest, HealthConfig, HostConfig, Res
 pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageConfig) -> Option<serde_json::Value> {
     let mut config = request.config.clone();
     let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
-    let own = config.env.take().unwrap_or_default();
-    let inherited = image.env.iter().filter(|variable| own.iter().all(|other| name(other) != name(variable)));
-    config.env = Some(own.iter().chain(inherited).cloned().collect());
+    let requested = config.env.take().unwrap_or_default();
+    let inherited = image.env.iter().filter(|variable| requested.iter().all(|other| name(other) != name(variable)));
+    config.env = Some(requested.iter().chain(inherited).cloned().collect());
     if config.working_dir.is_empty() {
         config.working_dir.clone_from(&image.working_dir);
     } else if let Some(clean) = target(&config.working_dir) {
@@ -38,12 +38,12 @@ pub(super) fn encode_request_for_storage(request: &CreateRequest, image: &ImageC
         .ok()
 }
 
-fn merge_health_check_with_image(own: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
-    own.as_ref().or(image.as_ref())?;
-    let (own, image) = (own.unwrap_or_default(), image.unwrap_or_default());
-    let pick = |field: fn(&HealthCheck) -> i64| [&own, &image].map(field).into_iter().find(|value| *value != 0);
+fn merge_health_check_with_image(requested: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthConfig> {
+    requested.as_ref().or(image.as_ref())?;
+    let (requested, image) = (requested.unwrap_or_default(), image.unwrap_or_default());
+    let pick = |field: fn(&HealthCheck) -> i64| [&requested, &image].map(field).into_iter().find(|value| *value != 0);
     Some(HealthConfig {
-        test: [&own.test, &image.test].into_iter().find(|test| !test.is_empty()).cloned(),
+        test: [&requested.test, &image.test].into_iter().find(|test| !test.is_empty()).cloned(),
         interval: pick(|check| check.interval_ns),
         timeout: pick(|check| check.timeout_ns),
         start_period: pick(|check| check.start_period_ns),

@@ -80,7 +80,7 @@ impl NewContainer {
 
     fn clean_up_failed_start(&self, error: skep_runtime::Error) -> Error {
         if self.auto_remove {
-            // The start's error is the one to report; the next command and the agent remove what is left.
+            // Report the start error, not cleanup errors; the next command and the agent remove any leftovers.
             self.engine.begin_container_removal(&self.id, RemoveContainer { force: true, volumes: true }).ok();
             self.release_leases_after_exit().ok();
         }

@@ -51,7 +51,7 @@ pub fn to_docker_stats(sample: StatsSample, before: Option<&Stats>) -> Stats {
             max_usage: used.memory_max_usage,
             stats: used.memory_details,
             failcnt: used.memory_failures,
-            // Where there is none of its own, the machine's is the limit.
+            // Without a container limit, report the host's total memory.
             limit: used.memory_limit.min(sample.memory_total),
         },
         networks: sample
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_tells_what_was_before() {
+    fn stats_json_includes_previous_sample_as_precpu_stats() {
         let used = |cpu_usage_ns| cgroup::Stats { cpu_usage_ns, memory_limit: u64::MAX, ..cgroup::Stats::default() };
         let first = to_docker_stats(sample(1, Some(used(7))), None);
         let second = serde_json::to_value(to_docker_stats(sample(2, Some(used(9))), Some(&first))).unwrap();
@@ -113,9 +113,9 @@ mod tests {
     }
 
     #[test]
-    fn of_one_that_does_not_run_there_is_its_name() {
-        let told = serde_json::to_value(to_docker_stats(sample(1, None), None)).unwrap();
-        assert_eq!((&told["name"], &told["read"]), (&json!("/web"), &json!("0001-01-01T00:00:00Z")));
-        assert_eq!((&told["memory_stats"], told.get("networks")), (&json!({}), None));
+    fn stats_of_stopped_container_have_name_but_no_usage() {
+        let stats = serde_json::to_value(to_docker_stats(sample(1, None), None)).unwrap();
+        assert_eq!((&stats["name"], &stats["read"]), (&json!("/web"), &json!("0001-01-01T00:00:00Z")));
+        assert_eq!((&stats["memory_stats"], stats.get("networks")), (&json!({}), None));
     }
 }

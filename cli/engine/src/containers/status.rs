@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_are_told_in_dockers_words() {
+    fn container_status_text_matches_docker() {
         let now = Timestamp::from_second(1_000_000).unwrap_or_default();
         let ago = |seconds: i64| Timestamp::from_second(1_000_000 - seconds).ok();
         let mut state = ContainerState { status: Status::Running, started_at: ago(180), ..ContainerState::default() };

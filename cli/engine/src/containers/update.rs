@@ -18,7 +18,7 @@ impl UpdateContainer {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
     pub fn read(request: &UpdateRequest) -> Result<Self> {
-        // Docker's reference has it among the limits, and its engine does not read it.
+        // Docker's API reference lists `Init` among the resources, but dockerd ignores it.
         let mut others = request.other.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("Init"));
         others.try_for_each(|(name, value)| reject_if_set(name, value))?;
         reject_if_set("Devices", &request.resources.devices)?;
@@ -26,7 +26,7 @@ impl UpdateContainer {
         reject_if_set("Ulimits", &request.resources.ulimits)?;
         reject_if_set("CgroupParent", &request.resources.cgroup_parent)?;
         let limits = limits::parse_update_limits(&request.resources)?;
-        // An empty name is no change, as docker has it.
+        // As in Docker, an empty name leaves the restart policy unchanged.
         let restart = request.restart_policy.as_ref().filter(|policy| !policy.name.is_empty());
         let restart = restart.map(config::parse_restart_policy).transpose()?;
         Ok(Self(Update { limits, unlimited: block::cleared_limit_kinds(&request.resources), restart }))

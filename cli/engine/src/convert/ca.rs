@@ -21,13 +21,14 @@ pub(crate) fn to_docker_external_ca(authority: &api::ExternalCa) -> ExternalCa {
 }
 
 /// Docker's `TLSInfo` for a node's trust state. A root that is no longer the swarm's is shown by its digest.
-pub(crate) fn to_docker_tls_info(root: &RootCa, standing: &NodeAuthority) -> TlsInfo {
-    let known = |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
-    let trusted = standing.trusted.iter().map(|digest| match known(digest) {
+pub(crate) fn to_docker_tls_info(root: &RootCa, authority: &NodeAuthority) -> TlsInfo {
+    let find_root =
+        |digest: &str| [Some(root), root.next()].into_iter().flatten().find(|root| root.cert_digest == digest);
+    let trusted = authority.trusted.iter().map(|digest| match find_root(digest) {
         Some(root) => String::from_utf8_lossy(&root.cert_pem).into_owned(),
         None => format!("# {digest}\n"),
     });
-    let signer = known(&standing.signer).and_then(|signer| name_and_key(&signer.cert_pem));
+    let signer = find_root(&authority.signer).and_then(|signer| name_and_key(&signer.cert_pem));
     let (subject, key) = signer.unzip();
     let base64 = |der: Option<Vec<u8>>| der.map(|der| STANDARD.encode(der));
     TlsInfo {

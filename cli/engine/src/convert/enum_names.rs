@@ -19,8 +19,8 @@ pub(crate) trait EnumName: Sized + Copy + 'static {
     fn word(self) -> &'static str;
 
     /// Parses a name.
-    fn of_word(word: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, other)| *other == word).map(|(value, _)| *value)
+    fn of_word(name: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(_, other)| *other == name).map(|(value, _)| *value)
     }
 }
 
@@ -156,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_leads_back() {
-        for (state, word) in TaskState::ALL {
-            assert_eq!(TaskState::of_word(word), Some(*state));
-            assert_eq!(state.word(), *word);
+    fn task_state_round_trips_through_docker_name() {
+        for (state, name) in TaskState::ALL {
+            assert_eq!(TaskState::of_word(name), Some(*state));
+            assert_eq!(state.word(), *name);
         }
         assert_eq!(PublishMode::of_word("nowhere"), None);
     }

@@ -19,20 +19,20 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
         (Some(_), None) => "remove",
         (Some(_), Some(_)) => "update",
     };
-    let mut said = BTreeMap::from([("name".to_owned(), name.to_owned())]);
+    let mut attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
     if let Some(after_ns) = event.converged_after_ns {
         let tenths = after_ns / 100_000_000;
-        said.insert("seconds".to_owned(), format!("{}.{}", tenths / 10, tenths % 10));
-        return vec![build_event_message(event, "service", "converge", &event.id, said)];
+        attributes.insert("seconds".to_owned(), format!("{}.{}", tenths / 10, tenths % 10));
+        return vec![build_event_message(event, "service", "converge", &event.id, attributes)];
     }
     let kind = match (&before, now.as_ref().or(before.as_ref())) {
         (before, Some(Object::Task(task))) => return task_change_to_events(event, name, before.as_ref(), task),
         (Some(Object::Service(before)), Some(Object::Service(now))) => {
-            record_service_changes(&mut said, before, now);
+            record_service_changes(&mut attributes, before, now);
             "service"
         }
         (Some(Object::Node(before)), Some(Object::Node(now))) => {
-            record_node_changes(&mut said, before, now);
+            record_node_changes(&mut attributes, before, now);
             "node"
         }
         (_, Some(Object::Service(_))) => "service",
@@ -42,7 +42,7 @@ pub(crate) fn to_docker_events(event: &SwarmEvent) -> Vec<Message> {
         (_, Some(Object::Blob(_))) => "secret",
         (_, None) => return Vec::new(),
     };
-    vec![build_event_message(event, kind, action, &event.id, said)]
+    vec![build_event_message(event, kind, action, &event.id, attributes)]
 }
 
 fn build_event_message(
@@ -63,29 +63,29 @@ fn build_event_message(
     }
 }
 
-/// `NAME.old` and `NAME.new`, where they differ.
-fn record_attribute_change(said: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
-    for (which, value) in [("old", before), ("new", now)] {
+/// Adds the attributes `NAME.old` and `NAME.new` if the values differ.
+fn record_attribute_change(attributes: &mut BTreeMap<String, String>, name: &str, before: &str, now: &str) {
+    for (suffix, value) in [("old", before), ("new", now)] {
         if before != now && !value.is_empty() {
-            said.insert(format!("{name}.{which}"), value.to_owned());
+            attributes.insert(format!("{name}.{suffix}"), value.to_owned());
         }
     }
 }
 
-fn record_service_changes(said: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
+fn record_service_changes(attributes: &mut BTreeMap<String, String>, before: &ServiceFacts, now: &ServiceFacts) {
     let number = |replicas: Option<u64>| replicas.map(|replicas| replicas.to_string()).unwrap_or_default();
-    record_attribute_change(said, "image", &before.image, &now.image);
-    record_attribute_change(said, "replicas", &number(before.replicas), &number(now.replicas));
-    record_attribute_change(said, "updatestate", before.update_state().word(), now.update_state().word());
+    record_attribute_change(attributes, "image", &before.image, &now.image);
+    record_attribute_change(attributes, "replicas", &number(before.replicas), &number(now.replicas));
+    record_attribute_change(attributes, "updatestate", before.update_state().word(), now.update_state().word());
 }
 
-fn record_node_changes(said: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
-    record_attribute_change(said, "availability", before.availability().word(), now.availability().word());
-    record_attribute_change(said, "role", before.role().word(), now.role().word());
-    record_attribute_change(said, "state", before.state().word(), now.state().word());
+fn record_node_changes(attributes: &mut BTreeMap<String, String>, before: &NodeFacts, now: &NodeFacts) {
+    record_attribute_change(attributes, "availability", before.availability().word(), now.availability().word());
+    record_attribute_change(attributes, "role", before.role().word(), now.role().word());
+    record_attribute_change(attributes, "state", before.state().word(), now.state().word());
 }
 
-/// Whether the container of a task runs, or did.
+/// Whether the task's container is running or has run.
 fn has_container_started(task: &TaskFacts) -> bool {
     match task.state() {
         TaskState::Starting => task.container.is_some(),
@@ -97,7 +97,7 @@ fn has_container_started(task: &TaskFacts) -> bool {
 fn task_change_to_events(event: &SwarmEvent, name: &str, before: Option<&Object>, now: &TaskFacts) -> Vec<Message> {
     let ran = matches!(before, Some(Object::Task(before)) if has_container_started(before));
     let container = now.container.clone().unwrap_or_default();
-    let mut said = BTreeMap::new();
+    let mut attributes = BTreeMap::new();
     for (key, value) in [
         ("name", name),
         ("image", &now.image),
@@ -108,11 +108,11 @@ fn task_change_to_events(event: &SwarmEvent, name: &str, before: Option<&Object>
         ("volumeWarning", &now.volume_warning),
     ] {
         if !value.is_empty() {
-            said.insert(key.to_owned(), value.to_owned());
+            attributes.insert(key.to_owned(), value.to_owned());
         }
     }
     let id = if container.container_id.is_empty() { &event.id } else { &container.container_id };
-    let of_container = |action: &str| build_event_message(event, "container", action, id, said.clone());
+    let of_container = |action: &str| build_event_message(event, "container", action, id, attributes.clone());
     let health = match container.health() {
         ContainerHealth::Unknown => None,
         ContainerHealth::Healthy => Some(of_container("health_status: healthy")),
@@ -128,7 +128,7 @@ fn task_change_to_events(event: &SwarmEvent, name: &str, before: Option<&Object>
             let unhealthy = health.filter(|_| container.health() == ContainerHealth::Unhealthy);
             unhealthy.into_iter().chain(oom).chain([died]).collect()
         }
-        (_, state) => vec![build_event_message(event, "task", state.word(), &event.id, said)],
+        (_, state) => vec![build_event_message(event, "task", state.word(), &event.id, attributes)],
     }
 }
 
@@ -143,8 +143,8 @@ mod tests {
         Some(ObjectFacts { name: name.to_owned(), object: Some(object) })
     }
 
-    /// Type, action, id, and what is said beside the name.
-    fn said(before: Option<ObjectFacts>, now: Option<ObjectFacts>) -> Vec<String> {
+    /// Formats each event as its type, action, ID and attributes.
+    fn event_summaries(before: Option<ObjectFacts>, now: Option<ObjectFacts>) -> Vec<String> {
         let event = SwarmEvent {
             id: "o1".to_owned(),
             time_ns: 1_700_000_000_000_000_007,
@@ -155,25 +155,28 @@ mod tests {
         let line = |message: Message| {
             assert_eq!((message.time, message.time_nano, &*message.scope), (1_700_000_000, event.time_ns, "swarm"));
             let Actor { id, attributes } = message.actor;
-            let more: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
-            format!("{} {} {id} {}", message.kind, message.action, more.join(" "))
+            let pairs: Vec<String> = attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            format!("{} {} {id} {}", message.kind, message.action, pairs.join(" "))
         };
         to_docker_events(&event).into_iter().map(line).collect()
     }
 
     #[test]
-    fn changes_of_objects_are_told_as_docker_does() {
+    fn swarm_object_changes_convert_to_docker_events() {
         let service = |image: &str, replicas, state: UpdateState| {
             let facts = ServiceFacts { image: image.to_owned(), replicas, update_state: state.into() };
             Object::Service(facts)
         };
         let (one, two) =
             (service("a:1", Some(1), UpdateState::Unknown), service("a:2", Some(3), UpdateState::Updating));
-        assert_eq!(said(None, facts("web", one.clone())), ["service create o1 name=web"]);
-        assert_eq!(said(facts("web", one.clone()), None), ["service remove o1 name=web"]);
-        assert_eq!(said(facts("web", one.clone()), facts("web", one.clone())), ["service update o1 name=web"]);
+        assert_eq!(event_summaries(None, facts("web", one.clone())), ["service create o1 name=web"]);
+        assert_eq!(event_summaries(facts("web", one.clone()), None), ["service remove o1 name=web"]);
         assert_eq!(
-            said(facts("web", one), facts("web", two)),
+            event_summaries(facts("web", one.clone()), facts("web", one.clone())),
+            ["service update o1 name=web"]
+        );
+        assert_eq!(
+            event_summaries(facts("web", one), facts("web", two)),
             ["service update o1 image.new=a:2 image.old=a:1 name=web replicas.new=3 replicas.old=1 \
               updatestate.new=updating"]
         );
@@ -183,26 +186,29 @@ mod tests {
         let (ready, down) =
             (node(NodeAvailability::Active, NodeState::Ready), node(NodeAvailability::Drain, NodeState::Down));
         assert_eq!(
-            said(facts("n1", ready), facts("n1", down)),
+            event_summaries(facts("n1", ready), facts("n1", down)),
             ["node update o1 availability.new=drain availability.old=active name=n1 state.new=down state.old=ready"]
         );
-        assert_eq!(said(None, facts("app", Object::Network(NetworkFacts {}))), ["network create o1 name=app"]);
-        assert_eq!(said(facts("key", Object::Blob(0)), None), ["secret remove o1 name=key"]);
-        assert_eq!(said(None, facts("conf", Object::Blob(1))), ["config create o1 name=conf"]);
+        assert_eq!(
+            event_summaries(None, facts("app", Object::Network(NetworkFacts {}))),
+            ["network create o1 name=app"]
+        );
+        assert_eq!(event_summaries(facts("key", Object::Blob(0)), None), ["secret remove o1 name=key"]);
+        assert_eq!(event_summaries(None, facts("conf", Object::Blob(1))), ["config create o1 name=conf"]);
     }
 
     #[test]
-    fn a_service_that_has_got_there_is_told_with_its_seconds() {
+    fn service_converge_event_reports_elapsed_seconds() {
         let now = facts("web", Object::Service(ServiceFacts::default()));
         let converged_after_ns = Some(12_345_000_000);
         let event = SwarmEvent { before: now.clone(), now, converged_after_ns, ..SwarmEvent::default() };
-        let told = to_docker_events(&event);
-        assert_eq!((told.len(), &*told[0].kind, &*told[0].action), (1, "service", "converge"));
-        assert_eq!(told[0].actor.attributes["seconds"], "12.3");
+        let messages = to_docker_events(&event);
+        assert_eq!((messages.len(), &*messages[0].kind, &*messages[0].action), (1, "service", "converge"));
+        assert_eq!(messages[0].actor.attributes["seconds"], "12.3");
     }
 
     #[test]
-    fn tasks_are_told_as_their_containers() {
+    fn task_state_changes_convert_to_container_events() {
         let task = |state: TaskState, container: Option<ContainerStatus>| {
             facts("web.1.o1", Object::Task(TaskFacts { state: state.into(), container, ..TaskFacts::default() }))
         };
@@ -213,33 +219,39 @@ mod tests {
         let up = container(0, false, ContainerHealth::Unknown);
         let healthy = container(0, false, ContainerHealth::Healthy);
         let killed = container(137, true, ContainerHealth::Unknown);
-        let sick = container(143, false, ContainerHealth::Unhealthy);
+        let unhealthy = container(143, false, ContainerHealth::Unhealthy);
         let name = "name=web.1.o1 task=o1";
         let running = || task(TaskState::Running, up.clone());
-        assert_eq!(said(None, task(TaskState::New, None)), [format!("task new o1 {name}")]);
+        assert_eq!(event_summaries(None, task(TaskState::New, None)), [format!("task new o1 {name}")]);
         assert_eq!(
-            said(task(TaskState::Starting, None), running()),
+            event_summaries(task(TaskState::Starting, None), running()),
             [format!("container start c0 {name}")],
             "without a health check"
         );
         let waits = task(TaskState::Starting, up.clone());
-        assert_eq!(said(task(TaskState::Starting, None), waits.clone()), [format!("container start c0 {name}")]);
         assert_eq!(
-            said(waits, task(TaskState::Running, healthy)),
+            event_summaries(task(TaskState::Starting, None), waits.clone()),
+            [format!("container start c0 {name}")]
+        );
+        assert_eq!(
+            event_summaries(waits, task(TaskState::Running, healthy)),
             [format!("container health_status: healthy c0 {name}")]
         );
         assert_eq!(
-            said(running(), task(TaskState::Failed, killed)),
+            event_summaries(running(), task(TaskState::Failed, killed)),
             [format!("container oom c0 {name}"), format!("container die c0 exitCode=137 {name}")]
         );
         assert_eq!(
-            said(running(), task(TaskState::Failed, sick)),
+            event_summaries(running(), task(TaskState::Failed, unhealthy)),
             [format!("container health_status: unhealthy c0 {name}"), format!("container die c0 exitCode=143 {name}")]
         );
         assert_eq!(
-            said(task(TaskState::Preparing, None), task(TaskState::Rejected, None)),
+            event_summaries(task(TaskState::Preparing, None), task(TaskState::Rejected, None)),
             [format!("task rejected o1 {name}")]
         );
-        assert_eq!(said(running(), task(TaskState::Orphaned, up.clone())), [format!("task orphaned o1 {name}")]);
+        assert_eq!(
+            event_summaries(running(), task(TaskState::Orphaned, up.clone())),
+            [format!("task orphaned o1 {name}")]
+        );
     }
 }

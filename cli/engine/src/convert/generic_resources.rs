@@ -23,12 +23,12 @@ pub(crate) fn to_docker_generic_resources(resources: &Resources) -> Option<Vec<G
     (!all.is_empty()).then_some(all)
 }
 
-/// What a service reserves, by kind.
+/// Parses a service's reservations into counts by kind.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a named unit: the scheduler chooses the units.
-pub(crate) fn parse_reservations(given: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
-    let Resources { generic, named, .. } = parse_advertised_resources(given)?;
+pub(crate) fn parse_reservations(requested: &[GenericResource]) -> Result<BTreeMap<String, i64>> {
+    let Resources { generic, named, .. } = parse_advertised_resources(requested)?;
     match named.first_key_value() {
         Some((kind, units)) => Err(Error::bad_argument(format!(
             "invalid generic-resource request {kind}={}, Named Generic Resources is not supported for service create or \
@@ -44,9 +44,9 @@ pub(crate) fn parse_reservations(given: &[GenericResource]) -> Result<BTreeMap<S
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for a kind without a name, one that is both counted and named, and a unit or a count
 /// that comes twice.
-pub(crate) fn parse_advertised_resources(given: &[GenericResource]) -> Result<Resources> {
+pub(crate) fn parse_advertised_resources(advertised: &[GenericResource]) -> Result<Resources> {
     let mut resources = Resources::default();
-    for GenericResource { named_resource_spec, discrete_resource_spec } in given {
+    for GenericResource { named_resource_spec, discrete_resource_spec } in advertised {
         if let Some(NamedResource { kind, value }) = named_resource_spec {
             let (kind, name) = (parse_resource_kind(kind.as_deref())?, value.clone().unwrap_or_default());
             let ResourceUnits { names } = resources.named.entry(kind.clone()).or_default();
@@ -74,7 +74,7 @@ pub(crate) fn parse_advertised_resources(given: &[GenericResource]) -> Result<Re
     }
 }
 
-/// A kind becomes part of a variable's name.
+/// Validates a resource kind, which becomes part of an environment variable's name.
 pub(crate) fn parse_resource_kind(kind: Option<&str>) -> Result<String> {
     let kind = kind.unwrap_or_default();
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
@@ -102,21 +102,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_advertised_is_shown() {
-        let given = vec![named("GPU", "a"), named("GPU", "b"), counted("SSD", 2)];
-        assert_eq!(to_docker_generic_resources(&parse_advertised_resources(&given).unwrap()), Some(given));
+    fn advertised_generic_resources_round_trip() {
+        let advertised = vec![named("GPU", "a"), named("GPU", "b"), counted("SSD", 2)];
+        assert_eq!(to_docker_generic_resources(&parse_advertised_resources(&advertised).unwrap()), Some(advertised));
         assert_eq!(to_docker_generic_resources(&Resources::default()), None);
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
-        for (given, words) in [
+    fn invalid_generic_resources_are_rejected() {
+        for (resources, expected) in [
             (vec![named("GPU", "a"), named("GPU", "a")], "a unique, non-empty name"),
             (vec![named("GPU", "a"), counted("GPU", 1)], "mixed"),
             (vec![counted("SSD", 0)], "at least 1"),
             (vec![counted("a b", 1)], "its kind may have"),
         ] {
-            assert!(parse_advertised_resources(&given).unwrap_err().to_string().contains(words), "{words}");
+            assert!(parse_advertised_resources(&resources).unwrap_err().to_string().contains(expected), "{expected}");
         }
         assert!(parse_reservations(&[named("GPU", "a")]).unwrap_err().to_string().contains("not supported"));
         assert_eq!(parse_reservations(&[counted("GPU", 2)]).unwrap()["GPU"], 2);

@@ -19,7 +19,7 @@ pub(crate) fn local_network_creation_time(definition: &NetworkDefinition) -> Opt
     i64::try_from(definition.created_seconds).ok().and_then(|seconds| Timestamp::from_second(seconds).ok())
 }
 
-/// When the swarm's network was made.
+/// When the swarm network was created.
 pub(crate) fn swarm_network_creation_time(network: &SwarmNetwork) -> Option<Timestamp> {
     timestamp(network.meta.unwrap_or_default().created_at_ns)
 }
@@ -36,7 +36,7 @@ fn default_docker_network() -> Network {
 /// Converts a locally defined network.
 pub(crate) fn network_definition_to_docker(definition: &NetworkDefinition) -> Network {
     let mut options: BTreeMap<String, String> = definition.options.clone();
-    // Compose refuses a network that has options which its file does not name.
+    // Compose rejects a network with options that the Compose file does not specify.
     if let Some(bridge) = definition.bridge.as_ref().filter(|_| !definition.resolves_container_names()) {
         options.insert(BRIDGE_OPTION.to_owned(), bridge.clone());
     }
@@ -128,16 +128,16 @@ fn list_attached_containers(view: &NetworkView) -> Named<NetworkContainer> {
     view.endpoints.iter().map(entry).collect()
 }
 
-/// One of the swarm's networks, in a list.
+/// Converts a swarm network to an entry of the network list.
 pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
     let spec = network.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
     let configs = if network.ipam.is_empty() { &spec.ipam } else { &network.ipam };
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let pools = configs.iter().map(|config| IpamConfig {
         subnet: Some(config.subnet.clone()),
         gateway: Some(config.gateway.clone()),
-        ip_range: given(&config.range),
+        ip_range: non_empty(&config.range),
         auxiliary_addresses: collect_auxiliary_addresses(
             config.reserved.iter().map(|(name, address)| (name, address.clone())),
         ),
@@ -146,9 +146,9 @@ pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
     if network.vni != 0 {
         options.insert(VXLAN_OPTION.to_owned(), network.vni.to_string());
     }
-    let ipv6 = given(&spec.ipv6_subnet).map(|subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() });
-    let mut shown = default_docker_network();
-    shown.ipam.config = Some(pools.chain(ipv6).collect());
+    let ipv6 = non_empty(&spec.ipv6_subnet).map(|subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() });
+    let mut entry = default_docker_network();
+    entry.ipam.config = Some(pools.chain(ipv6).collect());
     Network {
         enable_ipv6: !spec.ipv6_subnet.is_empty(),
         name: annotations.name,
@@ -162,15 +162,15 @@ pub(crate) fn swarm_network_to_list_entry(network: &SwarmNetwork) -> Network {
         ingress: spec.ingress,
         options: Some(options),
         labels: Some(annotations.labels.into_iter().collect()),
-        allocation_error: given(&network.allocation_error),
-        ..shown
+        allocation_error: non_empty(&network.allocation_error),
+        ..entry
     }
 }
 
 /// A swarm network: the manager's view of it, plus its containers on this host.
-pub(crate) fn swarm_network_to_docker(answer: &GetNetworkResponse, local: Option<&NetworkView>) -> Network {
-    let id = answer.network.as_ref().map_or("", |network| network.id.as_str());
-    let peers = answer.nodes.iter().map(|node| Peer {
+pub(crate) fn swarm_network_to_docker(response: &GetNetworkResponse, local: Option<&NetworkView>) -> Network {
+    let id = response.network.as_ref().map_or("", |network| network.id.as_str());
+    let peers = response.nodes.iter().map(|node| Peer {
         name: node.description.as_ref().map_or("", |description| description.hostname.as_str()).to_owned(),
         ip: node.data_path_addr.clone(),
         error: node.network_report.as_ref().and_then(|report| report.failures.get(id).cloned()),
@@ -178,6 +178,6 @@ pub(crate) fn swarm_network_to_docker(answer: &GetNetworkResponse, local: Option
     Network {
         containers: local.map(list_attached_containers),
         peers: Some(peers.collect()),
-        ..swarm_network_to_list_entry(&answer.network.clone().unwrap_or_default())
+        ..swarm_network_to_list_entry(&response.network.clone().unwrap_or_default())
     }
 }

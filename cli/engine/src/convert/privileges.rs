@@ -15,16 +15,16 @@ use crate::error::{Error, Result};
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for invalid options, [`ErrorKind::NotSupported`] for those of another operating system.
-pub(crate) fn to_security_options(given: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
-    let mut options = given.iter().map(|option| parse_security_option(option)).collect::<Result<Vec<_>>>()?;
+pub(crate) fn to_security_options(security_opt: &[String], privileges: Option<&Privileges>) -> Result<Vec<String>> {
+    let mut options = security_opt.iter().map(|option| parse_security_option(option)).collect::<Result<Vec<_>>>()?;
     let Some(Privileges { credential_spec, selinux_context, seccomp, apparmor, no_new_privileges, other }) = privileges
     else {
         return Ok(normalize_security_options(options));
     };
     reject_unknown_fields(other)?;
     reject_if_set("CredentialSpec", credential_spec).map_err(|_| {
-        let words = "CredentialSpec is not supported: it applies only to Windows containers";
-        Error::new(ErrorKind::NotSupported, words)
+        let message = "CredentialSpec is not supported: it applies only to Windows containers";
+        Error::new(ErrorKind::NotSupported, message)
     })?;
     options.extend(selinux_context.iter().flat_map(to_selinux_label_options));
     options.extend(seccomp.as_ref().map(to_seccomp_option).transpose()?.flatten());
@@ -39,8 +39,8 @@ pub(crate) fn to_security_options(given: &[String], privileges: Option<&Privileg
     Ok(normalize_security_options(options))
 }
 
-fn invalid_mode_error(what: &str, mode: &str, known: &str) -> Error {
-    Error::bad_argument(format!("invalid {what} mode {mode:?}, only {known} are supported"))
+fn invalid_mode_error(feature: &str, mode: &str, supported: &str) -> Error {
+    Error::bad_argument(format!("invalid {feature} mode {mode:?}, only {supported} are supported"))
 }
 
 fn to_selinux_label_options(context: &SelinuxContext) -> Vec<String> {
@@ -48,8 +48,8 @@ fn to_selinux_label_options(context: &SelinuxContext) -> Vec<String> {
         return vec!["label=disable".to_owned()];
     }
     let parts = [("user", &context.user), ("role", &context.role), ("type", &context.kind), ("level", &context.level)];
-    let given = parts.into_iter().filter(|(_, value)| !value.is_empty());
-    given.map(|(part, value)| format!("label={part}:{value}")).collect()
+    let non_empty = parts.into_iter().filter(|(_, value)| !value.is_empty());
+    non_empty.map(|(part, value)| format!("label={part}:{value}")).collect()
 }
 
 fn to_seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
@@ -69,33 +69,35 @@ fn to_seccomp_option(seccomp: &Seccomp) -> Result<Option<String>> {
 
 /// Sorts the options and normalises their spelling. Of two with the same key, the last wins.
 pub(crate) fn normalize_security_options(options: Vec<String>) -> Vec<String> {
-    let about = |option: &str| {
+    let key = |option: &str| {
         let end = if option.starts_with("label=") { ':' } else { '=' };
-        option.split_once(end).map_or(option, |(about, _)| about).to_owned()
+        option.split_once(end).map_or(option, |(key, _)| key).to_owned()
     };
-    let same = |option: String| match option.as_str() {
+    let canonical = |option: String| match option.as_str() {
         "no-new-privileges=true" => "no-new-privileges".to_owned(),
         _ => option,
     };
-    let options = options.into_iter().map(|option| (about(&option), same(option)));
+    let options = options.into_iter().map(|option| (key(&option), canonical(option)));
     options.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 /// Splits the options into Docker's `Privileges` and those that it has no field for.
 pub(crate) fn to_docker_privileges(options: &[String]) -> (Option<Privileges>, Vec<String>) {
-    let mut told = Privileges::default();
-    let others = options.iter().filter(|option| !apply_security_option(&mut told, option)).cloned().collect();
-    ((told != Privileges::default()).then_some(told), others)
+    let mut privileges = Privileges::default();
+    let others = options.iter().filter(|option| !apply_security_option(&mut privileges, option)).cloned().collect();
+    ((privileges != Privileges::default()).then_some(privileges), others)
 }
 
-fn apply_security_option(told: &mut Privileges, option: &str) -> bool {
+fn apply_security_option(privileges: &mut Privileges, option: &str) -> bool {
     let seccomp = |mode: &str, profile| Some(Seccomp { mode: mode.to_owned(), profile });
     match option.split_once('=').unwrap_or((option, "")) {
-        ("no-new-privileges", "") => told.no_new_privileges = Some(true),
-        ("apparmor", "unconfined") => told.apparmor = Some(AppArmor { mode: "disabled".to_owned() }),
-        ("seccomp", "unconfined") => told.seccomp = seccomp("unconfined", None),
-        ("seccomp", profile) if profile != "builtin" => told.seccomp = seccomp("custom", Some(Data(profile.into()))),
-        ("label", label) => return set_selinux_label(&mut told.selinux_context, label),
+        ("no-new-privileges", "") => privileges.no_new_privileges = Some(true),
+        ("apparmor", "unconfined") => privileges.apparmor = Some(AppArmor { mode: "disabled".to_owned() }),
+        ("seccomp", "unconfined") => privileges.seccomp = seccomp("unconfined", None),
+        ("seccomp", profile) if profile != "builtin" => {
+            privileges.seccomp = seccomp("custom", Some(Data(profile.into())))
+        }
+        ("label", label) => return set_selinux_label(&mut privileges.selinux_context, label),
         _ => return false,
     }
     true
@@ -103,14 +105,14 @@ fn apply_security_option(told: &mut Privileges, option: &str) -> bool {
 
 fn set_selinux_label(context: &mut Option<SelinuxContext>, label: &str) -> bool {
     let (part, value) = label.split_once(':').unwrap_or((label, ""));
-    let told = context.clone().unwrap_or_default();
+    let current = context.clone().unwrap_or_default();
     let value = value.to_owned();
     *context = Some(match part {
-        "disable" => SelinuxContext { disable: true, ..told },
-        "user" => SelinuxContext { user: value, ..told },
-        "role" => SelinuxContext { role: value, ..told },
-        "type" => SelinuxContext { kind: value, ..told },
-        "level" => SelinuxContext { level: value, ..told },
+        "disable" => SelinuxContext { disable: true, ..current },
+        "user" => SelinuxContext { user: value, ..current },
+        "role" => SelinuxContext { role: value, ..current },
+        "type" => SelinuxContext { kind: value, ..current },
+        "level" => SelinuxContext { level: value, ..current },
         _ => return false,
     });
     true
@@ -128,33 +130,33 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_says_is_kept_as_options_and_told_again() {
-        let asked = json!({
+    fn service_privileges_round_trip_through_security_options() {
+        let request = json!({
             "SELinuxContext": {"Disable": false, "User": "", "Role": "", "Type": "svirt_lxc_net_t", "Level": "s0:c1,c2"},
             "Seccomp": {"Mode": "custom", "Profile": "e30="}, "AppArmor": {"Mode": "disabled"}, "NoNewPrivileges": true,
         });
-        let options = read(asked.clone()).unwrap();
+        let options = read(request.clone()).unwrap();
         let expected =
             ["apparmor=unconfined", "label=level:s0:c1,c2", "label=type:svirt_lxc_net_t", "no-new-privileges"];
         assert_eq!((&options[..4], &options[4..]), (&expected.map(str::to_owned)[..], &["seccomp={}".to_owned()][..]));
-        let (told, others) = to_docker_privileges(&options);
-        assert_eq!((serde_json::to_value(told).unwrap(), others), (asked, Vec::new()));
-        let usual = json!({"CredentialSpec": null, "Seccomp": {"Mode": "default"}, "NoNewPrivileges": false});
-        assert_eq!(read(usual).unwrap(), Vec::<String>::new());
+        let (converted, others) = to_docker_privileges(&options);
+        assert_eq!((serde_json::to_value(converted).unwrap(), others), (request, Vec::new()));
+        let defaults = json!({"CredentialSpec": null, "Seccomp": {"Mode": "default"}, "NoNewPrivileges": false});
+        assert_eq!(read(defaults).unwrap(), Vec::<String>::new());
     }
 
     #[test]
-    fn what_docker_has_no_word_for_stays_an_option() {
-        let given = ["systempaths=unconfined", "seccomp=builtin", "label:disable", "no-new-privileges:true"];
-        let options = to_security_options(&given.map(str::to_owned), None).unwrap();
-        let (told, others) = to_docker_privileges(&options);
+    fn security_option_without_privileges_field_stays_in_security_opt() {
+        let input = ["systempaths=unconfined", "seccomp=builtin", "label:disable", "no-new-privileges:true"];
+        let options = to_security_options(&input.map(str::to_owned), None).unwrap();
+        let (privileges, others) = to_docker_privileges(&options);
         assert_eq!(others, ["seccomp=builtin", "systempaths=unconfined"]);
-        assert_eq!(super::to_security_options(&others, told.as_ref()).unwrap(), options);
+        assert_eq!(super::to_security_options(&others, privileges.as_ref()).unwrap(), options);
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_name() {
-        for (privileges, words) in [
+    fn unsupported_service_privileges_are_rejected_by_name() {
+        for (privileges, expected) in [
             (
                 json!({"CredentialSpec": {"File": "x"}}),
                 "CredentialSpec is not supported: it applies only to Windows containers",
@@ -166,7 +168,7 @@ mod tests {
             (json!({"AppArmor": {"Mode": "strict"}}), "invalid AppArmor mode \"strict\""),
         ] {
             let error = read(privileges).unwrap_err().to_string();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -103,7 +103,7 @@ impl<T: Clone + PartialEq> Rewritten<T> {
     }
 }
 
-/// What is stored in `ServiceSpec.request_form`.
+/// The contents of `ServiceSpec.request_form`.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct RequestForm {

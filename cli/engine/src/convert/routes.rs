@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_settings_read_back_and_are_kept_until_reset() {
+    fn proxy_settings_round_trip_and_persist_until_reset() {
         let merge =
             |current, change: &Value| merge_proxy_spec(current, Some(&serde_json::from_value(change.clone()).unwrap()));
         let all = json!({

@@ -19,7 +19,7 @@ use crate::docker::mount::{self as docker_mount, Driver};
 use crate::docker::{Empty, service as docker, task as docker_task};
 use crate::time::{rfc3339, timestamp};
 
-/// Go's `omitempty`: what is empty is not written.
+/// Go's `omitempty`: empty values are omitted.
 trait UnlessEmpty: Sized {
     fn unless_empty(self) -> Option<Self>;
 }
@@ -244,13 +244,13 @@ fn to_docker_task_spec(task: &TaskSpec) -> docker::TaskSpec {
 /// The restart policy as requested, without the default maximum delay that every service gets.
 fn to_docker_restart_policy(policy: &RestartPolicy) -> Option<docker::RestartPolicy> {
     let delay_max_ns = policy.delay_max_ns.filter(|delay| *delay != RESTART_DELAY_MAX_DEFAULT_NS);
-    let asked = RestartPolicy { delay_max_ns, ..*policy };
-    (asked != RestartPolicy::default()).then(|| docker::RestartPolicy {
-        condition: Some(asked.condition().word().to_owned()),
-        delay: asked.delay_ns,
-        max_attempts: Some(asked.max_attempts),
-        window: asked.window_ns.unless_empty(),
-        max_delay: asked.delay_max_ns,
+    let requested = RestartPolicy { delay_max_ns, ..*policy };
+    (requested != RestartPolicy::default()).then(|| docker::RestartPolicy {
+        condition: Some(requested.condition().word().to_owned()),
+        delay: requested.delay_ns,
+        max_attempts: Some(requested.max_attempts),
+        window: requested.window_ns.unless_empty(),
+        max_delay: requested.delay_max_ns,
     })
 }
 
@@ -457,17 +457,17 @@ fn balancing_method_name(endpoint: &EndpointSpec) -> Option<String> {
 
 fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
     let endpoint = service.endpoint.clone().unwrap_or_default();
-    let wanted = service.spec.as_ref().and_then(|spec| spec.endpoint.clone()).unwrap_or_default();
+    let endpoint_spec = service.spec.as_ref().and_then(|spec| spec.endpoint.clone()).unwrap_or_default();
     let address = |vip: &skep_cluster::api::VirtualIp| docker::VirtualIp {
         network_id: Some(vip.network_id.clone()),
         addr: Some(vip.address.clone()),
     };
     docker::Endpoint {
         spec: docker::EndpointSpec {
-            mode: Some(wanted.mode().word().to_owned()),
-            balance: balancing_method_name(&wanted),
-            idle_timeout: wanted.idle_timeout_ns.unless_empty(),
-            ports: to_docker_ports(&wanted.ports).unless_empty(),
+            mode: Some(endpoint_spec.mode().word().to_owned()),
+            balance: balancing_method_name(&endpoint_spec),
+            idle_timeout: endpoint_spec.idle_timeout_ns.unless_empty(),
+            ports: to_docker_ports(&endpoint_spec.ports).unless_empty(),
         },
         ports: to_docker_ports(&endpoint.ports).unless_empty(),
         virtual_ips: endpoint.virtual_ips.iter().map(address).collect::<Vec<_>>().unless_empty(),
@@ -476,11 +476,11 @@ fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
 }
 
 /// A published port that a node leaves to one of its own processes.
-pub(crate) fn to_docker_conflicting_port(kept: &KeptPort) -> docker::ConflictingPort {
-    let port = kept.port.unwrap_or_default();
+pub(crate) fn to_docker_conflicting_port(conflict: &KeptPort) -> docker::ConflictingPort {
+    let port = conflict.port.unwrap_or_default();
     docker::ConflictingPort {
-        node_id: kept.node_id.clone(),
-        hostname: kept.hostname.clone(),
+        node_id: conflict.node_id.clone(),
+        hostname: conflict.hostname.clone(),
         protocol: port.protocol().word().to_owned(),
         published_port: port.port,
     }
@@ -489,34 +489,34 @@ pub(crate) fn to_docker_conflicting_port(kept: &KeptPort) -> docker::Conflicting
 /// A network in the format used inside tasks, which differs from that of the network list.
 pub(crate) fn to_docker_attached_network(network: &Network) -> Map<String, Value> {
     let meta = network.meta.unwrap_or_default();
-    let shown = super::network::swarm_network_to_list_entry(network);
-    let pools = shown.ipam.config.unwrap_or_default();
-    let driver = json!({ "Name": shown.ipam.driver });
+    let entry = super::network::swarm_network_to_list_entry(network);
+    let pools = entry.ipam.config.unwrap_or_default();
+    let driver = json!({ "Name": entry.ipam.driver });
     let mut spec = json!({
-        "Name": shown.name,
-        "Labels": shown.labels,
-        "DriverConfiguration": { "Name": shown.driver },
+        "Name": entry.name,
+        "Labels": entry.labels,
+        "DriverConfiguration": { "Name": entry.driver },
         "IPAMOptions": { "Driver": driver },
-        "Scope": shown.scope,
+        "Scope": entry.scope,
     });
-    for (name, is_so) in [("Internal", shown.internal), ("Attachable", shown.attachable), ("Ingress", shown.ingress)] {
+    for (name, is_so) in [("Internal", entry.internal), ("Attachable", entry.attachable), ("Ingress", entry.ingress)] {
         if is_so {
             spec[name] = true.into();
         }
     }
     let fields = [
-        ("ID", json!(shown.id)),
+        ("ID", json!(entry.id)),
         ("Version", json!({ "Index": meta.version })),
         ("CreatedAt", json!(format_time(meta.created_at_ns))),
         ("UpdatedAt", json!(format_time(meta.updated_at_ns))),
         ("Spec", spec),
-        ("DriverState", json!({ "Name": shown.driver, "Options": shown.options })),
+        ("DriverState", json!({ "Name": entry.driver, "Options": entry.options })),
         ("IPAMOptions", json!({ "Driver": driver, "Configs": pools })),
     ];
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// A task.
+/// Converts a task to Docker's JSON.
 pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
     let meta = task.meta.unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();

@@ -19,8 +19,8 @@ const OPEN_ENDED: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
 pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
-    let known: Vec<&str> = TYPES.into_iter().chain(["event", "label", "scope", "type"]).collect();
-    filters.reject_unknown_keys(&known)?;
+    let valid_keys: Vec<&str> = TYPES.into_iter().chain(["event", "label", "scope", "type"]).collect();
+    filters.reject_unknown_keys(&valid_keys)?;
     filters.validate_values("type", &TYPES)?;
     filters.validate_values("scope", &["local", "swarm"])
 }
@@ -28,19 +28,19 @@ pub(super) fn validate_filters(filters: &Filters) -> Result<()> {
 /// Whether an event matches the filters.
 pub(super) fn matches_filters(filters: &Filters, event: &Message) -> bool {
     let (id, attributes) = (&event.actor.id, &event.actor.attributes);
-    let named = |key: &str| attributes.get(key).map_or("", String::as_str);
-    let begins = |wanted: &str| id.starts_with(wanted) || named("name").starts_with(wanted);
-    let open = filters.values("event").iter().any(|wanted| OPEN_ENDED.contains(&wanted.as_str()));
-    filters.any_value_matches("event", |wanted| event.action == wanted || open && event.action.starts_with(wanted))
-        && filters.any_value_matches("type", |wanted| event.kind == wanted)
-        && filters.any_value_matches("scope", |wanted| event.scope == wanted)
+    let attribute = |key: &str| attributes.get(key).map_or("", String::as_str);
+    let matches_prefix = |value: &str| id.starts_with(value) || attribute("name").starts_with(value);
+    let open = filters.values("event").iter().any(|value| OPEN_ENDED.contains(&value.as_str()));
+    filters.any_value_matches("event", |value| event.action == value || open && event.action.starts_with(value))
+        && filters.any_value_matches("type", |value| event.kind == value)
+        && filters.any_value_matches("scope", |value| event.scope == value)
         // Unlike in Docker, an object of another type with that name does not match.
         && TYPES.iter().filter(|kind| **kind != "image").all(|kind| {
-            filters.any_value_matches(kind, |wanted| event.kind == *kind && begins(wanted))
+            filters.any_value_matches(kind, |value| event.kind == *kind && matches_prefix(value))
         })
-        && filters.any_value_matches("image", |wanted| {
-            let image = named(if event.kind == "image" { "name" } else { "image" });
-            [id.as_str(), image, &without_tag(id), &without_tag(image)].contains(&wanted)
+        && filters.any_value_matches("image", |value| {
+            let image = attribute(if event.kind == "image" { "name" } else { "image" });
+            [id.as_str(), image, &without_tag(id), &without_tag(image)].contains(&value)
         })
         && filters.all_labels_match("label", attributes)
 }
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_narrow_as_dockers_do() {
+    fn event_filters_match_like_docker() {
         let labelled = [("image", "nginx:1.27"), ("name", "web"), ("tier", "front"), ("exitCode", "1")];
         let events = [
             event("container", "die", "c0ffee", &labelled),
@@ -77,9 +77,9 @@ mod tests {
             event("image", "pull", "nginx:1.27", &[("name", "nginx")]),
             event("network", "connect", "beef", &[("container", "c0ffee"), ("name", "web-net")]),
         ];
-        let pass = |given: &[(&str, &str)]| {
+        let pass = |pairs: &[(&str, &str)]| {
             let mut filters = Filters::default();
-            given.iter().for_each(|(key, value)| filters.add(*key, *value));
+            pairs.iter().for_each(|(key, value)| filters.add(*key, *value));
             validate_filters(&filters).unwrap();
             (0..events.len()).filter(|index| matches_filters(&filters, &events[*index])).collect::<Vec<_>>()
         };
@@ -109,15 +109,15 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused() {
-        for (key, value, words) in [
+    fn invalid_event_filters_are_rejected() {
+        for (key, value, expected) in [
             ("foo", "bar", "invalid filter 'foo'"),
             ("type", "containers", "invalid filter 'type=containers'"),
             ("scope", "global", "invalid filter 'scope=global'"),
         ] {
             let mut filters = Filters::default();
             filters.add(key, value);
-            assert_eq!(validate_filters(&filters).unwrap_err().to_string(), words);
+            assert_eq!(validate_filters(&filters).unwrap_err().to_string(), expected);
         }
     }
 }

@@ -17,16 +17,23 @@ pub(super) struct SwarmEventWatch {
     /// Sent again to the next leader if the current one is lost.
     request: WatchEventsRequest,
     /// `None` before connecting and after the connection is lost.
-    answers: Option<Answers<WatchEventsResponse>>,
+    responses: Option<Answers<WatchEventsResponse>>,
     /// Events of a batch that is not complete yet.
-    past: Vec<SwarmEvent>,
+    partial_batch: Vec<SwarmEvent>,
     ready: VecDeque<EventItem>,
     is_caught_up: bool,
 }
 
 impl SwarmEventWatch {
     pub(super) fn new(client: Client, request: WatchEventsRequest) -> Self {
-        Self { client, request, answers: None, past: Vec::new(), ready: VecDeque::new(), is_caught_up: false }
+        Self {
+            client,
+            request,
+            responses: None,
+            partial_batch: Vec::new(),
+            ready: VecDeque::new(),
+            is_caught_up: false,
+        }
     }
 
     /// Connects immediately, so that an invalid request fails early.
@@ -34,7 +41,7 @@ impl SwarmEventWatch {
     /// # Errors
     /// The managers reject the request.
     pub(super) async fn connect(&mut self) -> Result<(), skep_cluster::Error> {
-        self.answers = Some(self.client.watch_events(self.request.clone()).await?);
+        self.responses = Some(self.client.watch_events(self.request.clone()).await?);
         Ok(())
     }
 
@@ -53,8 +60,8 @@ impl SwarmEventWatch {
     /// The managers reject the request, or have no leader for too long. Calling again retries.
     pub(super) async fn next(&mut self) -> Result<Option<EventItem>> {
         loop {
-            if let Some(news) = self.ready.pop_front() {
-                return Ok(Some(news));
+            if let Some(item) = self.ready.pop_front() {
+                return Ok(Some(item));
             }
             if !self.receive_response().await? {
                 return Ok(None);
@@ -67,29 +74,29 @@ impl SwarmEventWatch {
         let mut broken = None;
         loop {
             if let Some(error) = broken.take() {
-                self.answers = None;
+                self.responses = None;
                 // An incomplete batch is sent again.
-                self.past.clear();
-                self.answers = Some(retry_request(error, || self.client.watch_events(self.request.clone())).await?);
+                self.partial_batch.clear();
+                self.responses = Some(retry_request(error, || self.client.watch_events(self.request.clone())).await?);
             }
-            if self.answers.is_none() {
+            if self.responses.is_none() {
                 match self.connect().await {
                     Err(error) if error.is_retryable() => {
                         broken = Some(error);
                         continue;
                     }
-                    asked => asked?,
+                    result => result?,
                 }
             }
-            let Some(answers) = &mut self.answers else { return Ok(false) };
-            match answers.next().await {
-                Some(Ok(answer)) => {
-                    self.apply_response(answer);
+            let Some(responses) = &mut self.responses else { return Ok(false) };
+            match responses.next().await {
+                Some(Ok(response)) => {
+                    self.apply_response(response);
                     return Ok(true);
                 }
                 Some(Err(error)) if error.is_retryable() => broken = Some(error),
                 Some(Err(error)) => {
-                    self.answers = None;
+                    self.responses = None;
                     return Err(error.into());
                 }
                 None => return Ok(false),
@@ -97,9 +104,9 @@ impl SwarmEventWatch {
         }
     }
 
-    fn apply_response(&mut self, answer: WatchEventsResponse) {
-        let WatchEventsResponse { events, version, notice, ids } = answer;
-        self.past.extend(events);
+    fn apply_response(&mut self, response: WatchEventsResponse) {
+        let WatchEventsResponse { events, version, notice, ids } = response;
+        self.partial_batch.extend(events);
         if version == 0 {
             return;
         }
@@ -109,6 +116,8 @@ impl SwarmEventWatch {
         if !notice.is_empty() {
             self.ready.push_back(EventItem::Notice(notice));
         }
-        self.ready.extend(self.past.drain(..).flat_map(|event| event::to_docker_events(&event)).map(EventItem::Event));
+        self.ready.extend(
+            self.partial_batch.drain(..).flat_map(|event| event::to_docker_events(&event)).map(EventItem::Event),
+        );
     }
 }

@@ -67,7 +67,7 @@ impl ReadEvents {
 pub enum EventItem {
     /// An event.
     Event(Message),
-    /// Why events are missing from here on, for the user.
+    /// A message for the user that explains why events are missing from this point on.
     Notice(String),
 }
 
@@ -81,41 +81,41 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter; the journal cannot be read.
     pub async fn events(&self, request: ReadEvents) -> Result<Events> {
-        let (engine, asked) = (self.clone(), request.clone());
-        let (mut past, reader) = blocking_read(move || {
-            let mut reader = engine.open_event_reader(&asked)?;
-            let mut past = Vec::new();
+        let (engine, local_request) = (self.clone(), request.clone());
+        let (mut history, reader) = blocking_read(move || {
+            let mut reader = engine.open_event_reader(&local_request)?;
+            let mut history = Vec::new();
             while let Read::Entry(event) = reader.try_next()? {
-                past.push(EventItem::Event(to_docker_event(event)));
+                history.push(EventItem::Event(to_docker_event(event)));
             }
-            Ok((past, reader))
+            Ok((history, reader))
         })
         .await?;
-        let here = streams::events(reader).map_ok(|event| EventItem::Event(to_docker_event(event)));
+        let local_events = streams::events(reader).map_ok(|event| EventItem::Event(to_docker_event(event)));
         let swarm = match self.watch_swarm_events(&request).await {
             Ok(None) => None,
             Ok(Some(mut following)) => {
                 match tokio::time::timeout(HISTORY_TIMEOUT, following.read_history()).await {
-                    Ok(Ok(events)) => past.extend(events),
-                    Ok(Err(error)) => past.push(missing_events_notice(&error)),
+                    Ok(Ok(events)) => history.extend(events),
+                    Ok(Err(error)) => history.push(missing_events_notice(&error)),
                     Err(_) => {
-                        past.push(EventItem::Notice("swarm events will follow once the managers respond".to_owned()))
+                        history.push(EventItem::Notice("swarm events will follow once the managers respond".to_owned()))
                     }
                 }
                 Some(following)
             }
             Err(error) => {
-                past.push(missing_events_notice(&error));
+                history.push(missing_events_notice(&error));
                 None
             }
         };
-        past.sort_by_key(|news| match news {
+        history.sort_by_key(|item| match item {
             EventItem::Event(event) => event.time_nano,
             EventItem::Notice(_) => 0,
         });
-        let there = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
-        let coming = stream::select(here, request.take_until_deadline(there));
-        Ok(request.filter_events(stream::iter(past.into_iter().map(Ok)).chain(coming)))
+        let swarm_events = stream::iter(swarm).flat_map(stream_events_with_gap_notices);
+        let live = stream::select(local_events, request.take_until_deadline(swarm_events));
+        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live)))
     }
 
     /// The blocking form of [`Self::events`], for callers without an async runtime. Yields only this host's events.
@@ -176,12 +176,12 @@ impl Swarm {
         request.check()?;
         let mut following = SwarmEventWatch::new(self.client().clone(), request.to_watch_request(scope, names));
         following.connect().await?;
-        let past = following.read_history().await?;
-        let coming = stream::try_unfold(following, async |mut following| {
-            Ok(following.next().await?.map(|news| (news, following)))
+        let history = following.read_history().await?;
+        let live = stream::try_unfold(following, async |mut following| {
+            Ok(following.next().await?.map(|item| (item, following)))
         });
-        let coming = request.take_until_deadline(coming);
-        Ok(request.filter_events(stream::iter(past.into_iter().map(Ok)).chain(coming)))
+        let live = request.take_until_deadline(live);
+        Ok(request.filter_events(stream::iter(history.into_iter().map(Ok)).chain(live)))
     }
 }
 
@@ -198,25 +198,25 @@ impl ReadEvents {
     }
 
     /// Ends the stream at the `until` time.
-    fn take_until_deadline<T>(&self, coming: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
+    fn take_until_deadline<T>(&self, live: impl Stream<Item = T> + Send + 'static) -> BoxStream<'static, T>
     where
         T: Send + 'static,
     {
-        let Some(until) = self.until else { return coming.boxed() };
-        let left = Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or_default();
-        coming.take_until(tokio::time::sleep(left)).boxed()
+        let Some(until) = self.until else { return live.boxed() };
+        let remaining = Duration::try_from(until.duration_since(Timestamp::now())).unwrap_or_default();
+        live.take_until(tokio::time::sleep(remaining)).boxed()
     }
 
     /// Keeps the events that match the request.
     fn filter_events(self, all: impl Stream<Item = Result<EventItem>> + Send + 'static) -> Events {
         let until_ns = self.until.map(|until| i64::try_from(until.as_nanosecond().max(0)).unwrap_or(i64::MAX));
-        let wants = move |news: &EventItem| match news {
+        let is_match = move |item: &EventItem| match item {
             EventItem::Event(event) => {
                 until_ns.is_none_or(|until_ns| event.time_nano <= until_ns) && self.matches(event)
             }
             EventItem::Notice(_) => true,
         };
-        all.try_filter(move |news| std::future::ready(wants(news))).boxed()
+        all.try_filter(move |item| std::future::ready(is_match(item))).boxed()
     }
 }
 
@@ -227,13 +227,15 @@ fn missing_events_notice(error: &Error) -> EventItem {
 /// Streams the swarm's events, with a notice for each gap, and resumes when there is a leader again.
 fn stream_events_with_gap_notices(following: SwarmEventWatch) -> impl Stream<Item = Result<EventItem>> + Send {
     stream::unfold(Some((following, false)), async |state| {
-        let (mut following, mut is_told) = state?;
+        let (mut following, mut gap_reported) = state?;
         loop {
             match following.next().await {
-                Ok(news) => return Some((Ok(news?), Some((following, false)))),
+                Ok(item) => return Some((Ok(item?), Some((following, false)))),
                 Err(error) if !error.kind().is_retryable() => return Some((Ok(missing_events_notice(&error)), None)),
-                Err(error) if !is_told => return Some((Ok(missing_events_notice(&error)), Some((following, true)))),
-                Err(_) => is_told = true,
+                Err(error) if !gap_reported => {
+                    return Some((Ok(missing_events_notice(&error)), Some((following, true))));
+                }
+                Err(_) => gap_reported = true,
             }
         }
     })
@@ -268,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_dockers_json() {
+    fn events_serialize_to_docker_json() {
         let event = |subject, action: &str, id: &str, name: &str| Event {
             time: Timestamp::from_nanosecond(1_700_000_000_000_000_007).unwrap(),
             subject,
@@ -298,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_before_the_beginning_is_refused() {
+    fn events_until_before_since_is_rejected() {
         let moment = |second| Some(Timestamp::from_second(second).unwrap());
         let refused = ReadEvents { since: moment(20), until: moment(10), ..ReadEvents::default() }.check().unwrap_err();
         assert!(refused.to_string().starts_with("`since` time (1970-01-01T00:00:20.000000000Z) cannot be after"));

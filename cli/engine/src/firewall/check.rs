@@ -12,7 +12,7 @@ use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
 /// Stands for a host on the internet (RFC 5737). Nothing is sent to it.
-const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
+const UNKNOWN_PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
 /// Nodes that are listed for one port.
 const LISTED_MAX: usize = 5;
 
@@ -59,7 +59,7 @@ impl Engine {
             findings.extend(find_closed_ports(&ruleset, &flows));
             findings.extend(find_overridden_limits(&ruleset, &flows, &recorded));
             findings.extend(find_overridden_denials(&ruleset, &flows, &recorded));
-            findings.extend(find_exposed_vxlan(&ruleset, &member, Net::find_route_link(STRANGER)));
+            findings.extend(find_exposed_vxlan(&ruleset, &member, Net::find_route_link(UNKNOWN_PEER)));
         }
         Ok(findings)
     }
@@ -142,11 +142,12 @@ fn narrow_flow(scope: &str, flow: &Flow, entry: &Entry) -> Vec<Flow> {
 /// A rule for a private interface alone is no exposure. `uplink` is the interface of the default route.
 pub(super) fn find_exposed_vxlan(ruleset: &Ruleset, member: &Member, uplink: Option<String>) -> Option<Finding> {
     let (port, interface) = (Port::Udp(member.tunnels.as_ref()?.port), uplink.unwrap_or_default());
-    let flow = Flow { port, source: anyone(STRANGER), destination: member.data_path, interface, is_required: false };
-    let from_stranger = Flow { source: STRANGER.into(), ..flow.clone() };
-    let scope = ruleset.scope_of(&from_stranger);
+    let flow =
+        Flow { port, source: anyone(UNKNOWN_PEER), destination: member.data_path, interface, is_required: false };
+    let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..flow.clone() };
+    let scope = ruleset.scope_of(&from_unknown_peer);
     let entry = ruleset.first_match_in(scope, &flow).filter(|entry| entry.accepts)?;
-    let example = ruleset.rule_for(&from_stranger).command().replace(&STRANGER.to_string(), "NODES");
+    let example = ruleset.rule_for(&from_unknown_peer).command().replace(&UNKNOWN_PEER.to_string(), "NODES");
     Some(Finding::new(
         format!("{} opens {port} to everyone, and VXLAN has no authentication", name_scope(ruleset, scope)),
         format!("replace `{}` with a rule for the nodes' subnet or addresses: {example}", entry.text),

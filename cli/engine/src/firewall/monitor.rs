@@ -70,8 +70,8 @@ impl FirewallMonitor {
         self.0.send_if_modified(|known| std::mem::replace(known, tunnels) != *known);
     }
 
-    fn member(&self, vitals: &Vitals) -> Option<Member> {
-        let (addresses, tunnels) = (vitals.member_addresses()?, self.0.borrow().clone());
+    fn member(&self, health: &Vitals) -> Option<Member> {
+        let (addresses, tunnels) = (health.member_addresses()?, self.0.borrow().clone());
         Some(Member {
             data_path: addresses.data_path,
             manager: addresses.manager,
@@ -82,15 +82,15 @@ impl FirewallMonitor {
         })
     }
 
-    pub(crate) async fn run(self, engine: Engine, vitals: Vitals) {
+    pub(crate) async fn run(self, engine: Engine, health: Vitals) {
         if !is_in_host_network() {
             return;
         }
-        vitals.wait_until_started().await;
+        health.wait_until_started().await;
         let mut changes = self.0.subscribe();
         let (mut status, mut due) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
         loop {
-            let member = self.member(&vitals);
+            let member = self.member(&health);
             if member == status.member && Instant::now() < due {
                 tokio::time::timeout(POLL_INTERVAL, changes.changed()).await.ok();
                 continue;

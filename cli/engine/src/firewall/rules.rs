@@ -90,7 +90,7 @@ impl Addresses {
     }
 }
 
-/// A rule that a firewall has, whoever added it. A condition that is `None` or empty matches everything.
+/// An existing firewall rule, whether or not skep added it. A condition that is `None` or empty matches everything.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Entry {
     pub text: String,

@@ -80,7 +80,7 @@ impl Engine {
         let names = request.names.as_deref();
         let loaded = skep_image::load(runtime.images(), archive, platform.0.as_ref(), names, progress)?;
         for Loaded { id, .. } in &loaded {
-            // It may be removed again by now.
+            // The image may have been removed meanwhile.
             if let Ok(image) = runtime.images().image(id) {
                 runtime.journal().record_image_event("load", &id.to_string(), &id.to_string(), &image.config.labels);
             }

@@ -67,7 +67,7 @@ const OPTIONS: [&str; 23] = [
 const SHORT_NAMES: &str = "unqualified-search-registries = [\"docker.io\"]\nshort-name-mode = \"disabled\"\n";
 const REGISTRIES_CONF_DIR: &str = "/etc/containers/registries.conf.d";
 
-/// Where the build reads and writes.
+/// The build's input and output streams.
 #[derive(Debug)]
 pub struct BuildStreams {
     /// The input to read for the argument `-`.
@@ -88,8 +88,8 @@ impl Engine {
     /// build fails, with the reason written to `errors`.
     pub fn build_image(&self, request: &BuildImage, streams: BuildStreams) -> Result<ImageId> {
         let runtime = self.runtime()?;
-        let place = BuildDir::create(self.roots())?;
-        self.build_image_in_dir(place, &runtime, request, streams)
+        let build_dir = BuildDir::create(self.roots())?;
+        self.build_image_in_dir(build_dir, &runtime, request, streams)
     }
 
     /// Builds an image from a plain or compressed context archive that includes the Dockerfile. Blocks.
@@ -103,35 +103,36 @@ impl Engine {
         streams: BuildStreams,
     ) -> Result<ImageId> {
         let runtime = self.runtime()?;
-        let place = BuildDir::create(self.roots())?;
-        let request = place.unpack_build_context(request, archive)?;
-        self.build_image_in_dir(place, &runtime, &request, streams)
+        let build_dir = BuildDir::create(self.roots())?;
+        let request = build_dir.unpack_build_context(request, archive)?;
+        self.build_image_in_dir(build_dir, &runtime, &request, streams)
     }
 
     fn build_image_in_dir(
         &self,
-        mut place: BuildDir,
+        mut build_dir: BuildDir,
         runtime: &Runtime,
         request: &BuildImage,
         streams: BuildStreams,
     ) -> Result<ImageId> {
-        let is_own = |name: &&str| runtime.net().networks().get(name).is_ok_and(|network| !network.is_predefined());
-        if let Some(network) = request.values("network").find(is_own) {
+        let is_user_defined =
+            |name: &&str| runtime.net().networks().get(name).is_ok_and(|network| !network.is_predefined());
+        if let Some(network) = request.values("network").find(is_user_defined) {
             let message =
                 format!("build steps cannot join the network {network}: use --network host and a published port");
             return Err(Error::new(ErrorKind::NotSupported, message));
         }
         instructions::reject_unknown(request)?;
-        place.logins = request.logins.as_deref().map(AuthFile::create).transpose()?;
+        build_dir.logins = request.logins.as_deref().map(AuthFile::create).transpose()?;
         let mut request = request.clone();
-        if !request.pull && place.import_base_images(runtime, &request)? {
+        if !request.pull && build_dir.import_base_images(runtime, &request)? {
             // With any --platform, buildah prefers a registry's image to the local one of the same name.
             let native = Platform { variant: None, ..Platform::host() }.to_string();
             request.options.retain(|(name, value)| name != "platform" || *value != native);
         }
-        let id = place.run_buildah_build(&request, streams)?;
-        let archive = place.directory.join("image.tar");
-        place.export_image_archive(&id, &archive, request.tags.first())?;
+        let id = build_dir.run_buildah_build(&request, streams)?;
+        let archive = build_dir.directory.join("image.tar");
+        build_dir.export_image_archive(&id, &archive, request.tags.first())?;
         let file = File::open(&archive).map_err(Error::file("open", &archive))?;
         let loaded = self.load_images(&LoadImages::default(), file, &NoProgress)?;
         let image = loaded.first().ok_or_else(|| Error::new(ErrorKind::Internal, "buildah produced no image"))?;
@@ -159,7 +160,7 @@ impl BuildDir {
         let parent = &roots.root.join("builds");
         make_directory(parent)?;
         // Ensures that a new directory is locked before the next build scans for stale ones.
-        let _making = FileLock::exclusive(&parent.join("lock"))?;
+        let _create_lock = FileLock::exclusive(&parent.join("lock"))?;
         for entry in fs::read_dir(parent).map_err(Error::file("list", parent))?.flatten() {
             let path = entry.path();
             if path.is_dir() && !matches!(FileLock::attempt_existing(&path.join("lock")), Ok(None)) {
@@ -169,15 +170,15 @@ impl BuildDir {
         }
         let directory = tempfile::tempdir_in(parent).map_err(Error::file("create a directory in", parent))?.keep();
         let locks = [FileLock::exclusive(&directory.join("lock"))?, cache.lock_shared()?];
-        let place = BuildDir {
+        let build_dir = BuildDir {
             steps: StepContainers::for_build(roots, &directory),
             directory,
             cache,
             logins: None,
             _locks: locks,
         };
-        place.write_registries_config()?;
-        Ok(place)
+        build_dir.write_registries_config()?;
+        Ok(build_dir)
     }
 
     /// Writes the host's registry configuration, plus the rule for resolving short names.
@@ -189,7 +190,7 @@ impl BuildDir {
             std::os::unix::fs::symlink(entry.path(), &link).map_err(Error::file("create link", &link))?;
         }
         let registries = Registries::for_environment(&Environment::default()).map_err(PullError::Registries)?;
-        // The last one counts.
+        // The last file in name order takes precedence.
         let path = directory.join("zz-skep.conf");
         fs::write(&path, format!("{SHORT_NAMES}{}", registries.docker_settings_as_conf()))
             .map_err(Error::file("write", &path))
@@ -208,9 +209,10 @@ impl BuildDir {
         drop(files);
         // Drain the request body: a client disconnect is not detected while part of it is unread.
         io::copy(archive, &mut io::sink()).map_err(unreadable)?;
-        let asked = request.values("file").next().unwrap_or("Dockerfile");
-        let file = fs::canonicalize(context.join(asked)).ok().filter(|file| file.starts_with(&context));
-        let file = file.ok_or_else(|| Error::bad_argument(format!("Cannot locate specified Dockerfile: {asked}")))?;
+        let dockerfile = request.values("file").next().unwrap_or("Dockerfile");
+        let file = fs::canonicalize(context.join(dockerfile)).ok().filter(|file| file.starts_with(&context));
+        let file =
+            file.ok_or_else(|| Error::bad_argument(format!("Cannot locate specified Dockerfile: {dockerfile}")))?;
         let others = request.options.iter().filter(|(name, _)| name != "file").cloned();
         let options = others.chain([("file".to_owned(), file.display().to_string())]).collect();
         Ok(BuildImage { context: name, options, ..request.clone() })
@@ -242,9 +244,10 @@ impl BuildDir {
         let found = SavedImage::find(runtime.images(), &name.canonical()).unwrap_or_default();
         let fits = found.iter().all(|saved| platform.check(&name.familiar_reference(), &saved.image).is_ok());
         let Some(base) = found.first().filter(|_| fits && name.digest().is_none()) else { return Ok(false) };
-        let kept = cache::cached_base_image_name(&base.image.id);
-        let known = self.buildah_command().args(["tag", &kept, &name.canonical()]).stderr(Stdio::null()).status();
-        if known.is_ok_and(|status| status.success()) {
+        let cached_name = cache::cached_base_image_name(&base.image.id);
+        let tagged =
+            self.buildah_command().args(["tag", &cached_name, &name.canonical()]).stderr(Stdio::null()).status();
+        if tagged.is_ok_and(|status| status.success()) {
             return Ok(true);
         }
         let path = self.directory.join("base.tar");
@@ -259,7 +262,7 @@ impl BuildDir {
         // buildah does not resolve an archive's short names to Docker Hub.
         check_exit_status(
             "import of an image",
-            self.buildah_command().args(["tag", &id, &name.canonical(), &kept]).status(),
+            self.buildah_command().args(["tag", &id, &name.canonical(), &cached_name]).status(),
         )?;
         Ok(true)
     }
@@ -284,7 +287,7 @@ impl BuildDir {
 
     fn export_image_archive(&self, id: &str, archive: &Path, name: Option<&Reference>) -> Result<()> {
         let mut command = self.buildah_command();
-        // Not compressed: it is unpacked at once.
+        // Skip compression: the archive is unpacked immediately.
         command.args(["push", "--quiet", "--disable-compression", id]);
         command.arg(archive_destination(archive, name));
         check_exit_status("export of the image", command.stdin(Stdio::null()).stdout(Stdio::null()).status())
@@ -335,10 +338,10 @@ fn buildah_arguments(request: &BuildImage, version: Version) -> Result<Vec<Strin
     Ok(arguments)
 }
 
-fn check_exit_status(what: &str, ended: io::Result<ExitStatus>) -> Result<()> {
+fn check_exit_status(operation: &str, ended: io::Result<ExitStatus>) -> Result<()> {
     match ended {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Error::new(ErrorKind::BadArgument, format!("the {what} failed ({BUILDAH}: {status})"))),
+        Ok(status) => Err(Error::new(ErrorKind::BadArgument, format!("the {operation} failed ({BUILDAH}: {status})"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::new(
             ErrorKind::NotSupported,
             "skep builds images with buildah, which is not installed: apt-get install buildah, or dnf install buildah",
@@ -356,20 +359,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dockerfile_in_a_pipe_is_left_to_the_build() {
+    fn base_image_scan_does_not_consume_piped_dockerfile() {
         let (mut reader, mut writer) = io::pipe().unwrap();
         writer.write_all(b"FROM busybox").unwrap();
         drop(writer);
         let file = format!("/dev/fd/{}", reader.as_raw_fd());
         let request = BuildImage { options: vec![("file".into(), file)], ..BuildImage::default() };
         assert!(request.base_images().is_empty());
-        let mut left = String::new();
-        reader.read_to_string(&mut left).unwrap();
-        assert_eq!(left, "FROM busybox");
+        let mut unread = String::new();
+        reader.read_to_string(&mut unread).unwrap();
+        assert_eq!(unread, "FROM busybox");
     }
 
     #[test]
-    fn a_context_that_was_sent_reaches_nothing_else_of_the_machine() {
+    fn dockerfile_path_cannot_escape_uploaded_build_context() {
         let directory = tempfile::tempdir().unwrap();
         let source = directory.path().join("source");
         fs::create_dir(&source).unwrap();
@@ -381,8 +384,8 @@ mod tests {
         let roots = Roots { root, run_root, ..Roots::default() };
         let unpacked = |file: Option<&str>| {
             let options = file.map(|file| ("file".to_owned(), file.to_owned())).into_iter().collect();
-            let place = BuildDir::create(&roots).unwrap();
-            let request = place
+            let build_dir = BuildDir::create(&roots).unwrap();
+            let request = build_dir
                 .unpack_build_context(&BuildImage { options, ..BuildImage::default() }, &mut archive.as_slice())?;
             Ok::<_, Error>(fs::read_to_string(request.values("file").next().unwrap()).unwrap())
         };
@@ -395,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_has_its_name_from_the_beginning() {
+    fn build_export_destination_includes_image_name() {
         let archive = Path::new("/a/image.tar");
         let name = "team/made".parse().unwrap();
         assert_eq!(archive_destination(archive, Some(&name)), "docker-archive:/a/image.tar:docker.io/team/made:latest");
@@ -403,10 +406,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_docker_has_is_handed_on() {
-        let with = |name: &str| BuildImage { options: vec![(name.into(), "a b".into())], ..BuildImage::default() };
-        let words = buildah_arguments(&with("label"), Version(1, 28)).unwrap();
-        assert_eq!(words.last().unwrap(), "--label=a b");
-        assert!(buildah_arguments(&with("volume"), Version(1, 28)).unwrap_err().to_string().contains("--volume"));
+    fn only_docker_build_options_are_passed_to_buildah() {
+        let with_option =
+            |name: &str| BuildImage { options: vec![(name.into(), "a b".into())], ..BuildImage::default() };
+        let args = buildah_arguments(&with_option("label"), Version(1, 28)).unwrap();
+        assert_eq!(args.last().unwrap(), "--label=a b");
+        assert!(
+            buildah_arguments(&with_option("volume"), Version(1, 28)).unwrap_err().to_string().contains("--volume")
+        );
     }
 }

@@ -20,14 +20,14 @@ use crate::docker::image as docker;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// Block of a tar archive, in bytes. The first one of an archive without entries is empty.
+/// The size of a tar block in bytes. An archive without entries starts with a block of zeros.
 const TAR_BLOCK_BYTES: usize = 512;
 
 /// A request to commit a container as an image.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CommitContainer {
-    /// The container: a name, or an id.
+    /// The container's name or ID.
     pub container: String,
     /// The image's name.
     pub reference: Option<Reference>,
@@ -37,7 +37,7 @@ pub struct CommitContainer {
     pub comment: String,
     /// Overrides of the container's configuration.
     pub config: Config,
-    /// Instructions of a Dockerfile.
+    /// Dockerfile instructions to apply to the image's configuration.
     pub changes: Vec<String>,
     /// Do not pause the container during the commit.
     pub no_pause: bool,
@@ -50,7 +50,7 @@ pub struct ImportImage {
     pub reference: Option<Reference>,
     /// The commit message; if empty, the source is named.
     pub message: String,
-    /// Instructions of a Dockerfile.
+    /// Dockerfile instructions to apply to the image's configuration.
     pub changes: Vec<String>,
     /// The image's platform; defaults to the host's.
     pub platform: PlatformChoice,
@@ -83,8 +83,8 @@ impl Engine {
         let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut draft)?;
 
         let mut document = runtime.images().configuration(&base)?;
-        let known = ["architecture", "variant", "os", "os.version", "os.features", "history"];
-        document.retain(|name, _| known.contains(&name.as_str()));
+        let inherited_keys = ["architecture", "variant", "os", "os.version", "os.features", "history"];
+        document.retain(|name, _| inherited_keys.contains(&name.as_str()));
         if !request.author.is_empty() {
             document.insert("author".to_owned(), request.author.clone().into());
         }
@@ -99,8 +99,8 @@ impl Engine {
         let id = store_image(draft, document, step, &changed, request.reference.as_ref())?;
         log_new_image_events(&runtime, "create", &id, &changed, request.reference.as_ref());
         let name = request.reference.as_ref().map(Reference::familiar_reference).unwrap_or_default();
-        let said = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
-        runtime.journal().record_container_event(&record, "commit", &said);
+        let attributes = [("comment", request.comment.as_str()), ("imageID", &id), ("imageRef", &name)];
+        runtime.journal().record_container_event(&record, "commit", &attributes);
         Ok(id)
     }
 
@@ -145,11 +145,11 @@ impl Engine {
         if request.message.is_empty() {
             request.message = format!("Imported from {from}");
         }
-        let taken = skep_image::download(url, settings, move |archive| {
+        let import = skep_image::download(url, settings, move |archive| {
             progress.message(&format!("Downloading from {from}"));
             engine.import_image(&request, archive)
         });
-        taken.await?
+        import.await?
     }
 }
 
@@ -177,42 +177,42 @@ fn container_image_config(record: &ContainerRecord, image: &Image) -> ImageConfi
         working_dir: resolved.working_dir.clone(),
         labels: resolved.labels.clone(),
         stop_signal: record.config.stop_signal.clone().or_else(|| image.config.stop_signal.clone()),
-        // None where it is switched off, which is to stay so.
+        // A disabled health check resolves to `None`, and must stay disabled in the new image.
         healthcheck: resolved.health.clone().or_else(|| record.config.health.clone()),
         ..ImageConfig::default()
     }
 }
 
 /// Overrides the container's configuration with the requested values. Lists and labels are merged.
-fn merge_config(changed: &mut EditedConfig, asked: &Config) -> Result<()> {
+fn merge_config(changed: &mut EditedConfig, overrides: &Config) -> Result<()> {
     let config = &mut changed.config;
-    for (given, place) in [(&asked.user, &mut config.user), (&asked.working_dir, &mut config.working_dir)] {
-        if !given.is_empty() {
-            place.clone_from(given);
+    for (new_value, field) in [(&overrides.user, &mut config.user), (&overrides.working_dir, &mut config.working_dir)] {
+        if !new_value.is_empty() {
+            field.clone_from(new_value);
         }
     }
-    for port in asked.exposed_ports.iter().flat_map(|ports| ports.names()) {
+    for port in overrides.exposed_ports.iter().flat_map(|ports| ports.names()) {
         dockerfile::add_exposed_ports(&mut config.exposed_ports, port, &[]).map_err(Error::bad_argument)?;
     }
-    for variable in asked.env.iter().flatten() {
+    for variable in overrides.env.iter().flatten() {
         let (name, value) = variable.split_once('=').unwrap_or((variable.as_str(), ""));
         dockerfile::set_env_var(&mut config.env, name, value);
     }
-    let [entrypoint, cmd] = [&asked.entrypoint, &asked.cmd].map(|words| words.clone().unwrap_or_default());
+    let [entrypoint, cmd] = [&overrides.entrypoint, &overrides.cmd].map(|args| args.clone().unwrap_or_default());
     if !entrypoint.is_empty() {
-        // The arguments of another program are not for this one.
+        // A new entrypoint also replaces the command, which held the old entrypoint's arguments.
         (config.entrypoint, config.cmd) = (entrypoint, cmd);
     } else if !cmd.is_empty() {
         config.cmd = cmd;
     }
-    for path in asked.volumes.iter().flat_map(|volumes| volumes.names()) {
+    for path in overrides.volumes.iter().flat_map(|volumes| volumes.names()) {
         dockerfile::insert_sorted(&mut config.volumes, path.to_owned());
     }
-    config.labels.extend(asked.labels.clone().unwrap_or_default());
-    let stop_signal = asked.stop_signal.clone().filter(|signal| !signal.is_empty());
+    config.labels.extend(overrides.labels.clone().unwrap_or_default());
+    let stop_signal = overrides.stop_signal.clone().filter(|signal| !signal.is_empty());
     config.stop_signal = stop_signal.or(config.stop_signal.take());
-    config.healthcheck = asked.healthcheck.as_ref().map(to_runtime_health_check).or(config.healthcheck.take());
-    changed.on_build.extend(asked.on_build.clone().unwrap_or_default());
+    config.healthcheck = overrides.healthcheck.as_ref().map(to_runtime_health_check).or(config.healthcheck.take());
+    changed.on_build.extend(overrides.on_build.clone().unwrap_or_default());
     Ok(())
 }
 
@@ -285,32 +285,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_stands_over_what_the_container_has() {
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    fn commit_request_config_overrides_container_config() {
+        let strings = |strings: &[&str]| strings.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>();
         let config = ImageConfig {
             user: "1".to_owned(),
-            env: words(&["A=1", "B=2"]),
-            cmd: words(&["old"]),
-            volumes: words(&["/b"]),
+            env: strings(&["A=1", "B=2"]),
+            cmd: strings(&["old"]),
+            volumes: strings(&["/b"]),
             stop_signal: Some("SIGQUIT".to_owned()),
             ..ImageConfig::default()
         };
         let before = EditedConfig { config, on_build: Vec::new() };
-        let mut same = before.clone();
-        merge_config(&mut same, &Config::default()).unwrap();
-        assert_eq!(same, before);
+        let mut unchanged = before.clone();
+        merge_config(&mut unchanged, &Config::default()).unwrap();
+        assert_eq!(unchanged, before);
 
-        let asked = json!({
+        let overrides = json!({
             "Env": ["B=3", "C=4"], "Entrypoint": ["new"], "Volumes": {"/a": {}}, "ExposedPorts": {"80": {}},
             "Labels": {"k": "v"}, "OnBuild": ["RUN make"],
         });
         let mut changed = before;
-        merge_config(&mut changed, &serde_json::from_value(asked).unwrap()).unwrap();
+        merge_config(&mut changed, &serde_json::from_value(overrides).unwrap()).unwrap();
         let EditedConfig { config, on_build } = changed;
-        assert_eq!(config.env, words(&["A=1", "B=3", "C=4"]));
-        assert_eq!((config.entrypoint, config.cmd), (words(&["new"]), Vec::new()));
-        assert_eq!((config.volumes, config.exposed_ports), (words(&["/a", "/b"]), words(&["80/tcp"])));
+        assert_eq!(config.env, strings(&["A=1", "B=3", "C=4"]));
+        assert_eq!((config.entrypoint, config.cmd), (strings(&["new"]), Vec::new()));
+        assert_eq!((config.volumes, config.exposed_ports), (strings(&["/a", "/b"]), strings(&["80/tcp"])));
         assert_eq!((config.labels["k"].as_str(), config.user.as_str()), ("v", "1"));
-        assert_eq!((config.stop_signal.as_deref(), on_build), (Some("SIGQUIT"), words(&["RUN make"])));
+        assert_eq!((config.stop_signal.as_deref(), on_build), (Some("SIGQUIT"), strings(&["RUN make"])));
     }
 }

@@ -15,7 +15,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// Decompresses a bzip2 or xz archive; passes any other through.
 ///
 /// # Errors
-/// It cannot be read.
+/// The archive cannot be read.
 pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut archive = BufReader::with_capacity(BUFFER_BYTES, archive);
     let mut start = Vec::with_capacity(6);
@@ -37,7 +37,7 @@ pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<
 /// Decompresses a bzip2, xz or gzip archive.
 ///
 /// # Errors
-/// It cannot be read.
+/// The archive cannot be read.
 pub(crate) fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut archive = BufReader::with_capacity(BUFFER_BYTES, decompress_bzip2_or_xz(archive)?);
     let is_gzip = archive.fill_buf()?.starts_with(&[0x1f, 0x8b]);
@@ -48,7 +48,7 @@ pub(crate) fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<
 struct XzReader<R> {
     source: R,
     decoder: Box<XzDecoder<'static>>,
-    /// A stream has ended, and no other has begun.
+    /// One xz stream has ended, and the next has not started.
     is_between: bool,
 }
 
@@ -107,7 +107,7 @@ mod tests {
     const XZ: &[u8] =
         b"\xfd7zXZ\x00\x00\x04\xe6\xd6\xb4F\x02\x00!\x01\x16\x00\x00\x00t/\xe5\xa3\x01\x00\x04skep\x0a\x00\x00\x00\
         \x00\x1b\x8fg\x07\x12_\x94\xd5\x00\x01\x1d\x05\xb8-\x80\xaf\x1f\xb6\xf3}\x01\x00\x00\x00\x00\x04YZ";
-    /// With a dictionary of 128 MiB.
+    /// An xz stream with a dictionary of 128 MiB.
     const LARGE: &[u8] =
         b"\xfd7zXZ\x00\x00\x01i\x22\xde6\x02\x00!\x01\x1e\x00\x00\x00\x9b\x07Qf\x01\x00\x04skep\x0a\x00\x00\x00\
         \x00#\x84\x81\x15\x00\x01\x19\x05\xbc\xe8\xec\xcb\x90B\x99\x0d\x01\x00\x00\x00\x00\x01YZ";
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_are_read_as_if_they_were_not_compressed() {
+    fn xz_and_bzip2_are_decompressed_and_other_input_passes_through() {
         assert_eq!((read(XZ).unwrap(), read(BZIP2).unwrap()), (b"skep\n".to_vec(), b"skep\n".to_vec()));
         assert_eq!(read(&[XZ, &[0; 8], XZ, &[0; 4]].concat()).unwrap(), b"skep\nskep\n");
         assert_eq!(read(&[BZIP2, BZIP2].concat()).unwrap(), b"skep\nskep\n");
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_is_undone_where_nobody_else_does_it() {
+    fn decompress_archive_reads_gzip_xz_bzip2_and_plain_input() {
         let mut packed = flate2::read::GzEncoder::new(&b"skep\n"[..], flate2::Compression::fast());
         let mut gzip = Vec::new();
         packed.read_to_end(&mut gzip).unwrap();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_takes_too_much_memory_is_refused() {
+    fn corrupt_xz_or_bzip2_and_oversized_xz_dictionary_are_rejected() {
         assert_eq!(read(&XZ[..40]).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert!(read(&[&XZ[..30], &[0; 30]].concat()).unwrap_err().to_string().starts_with("invalid xz data: "));
         let error = read(LARGE).unwrap_err().to_string();

@@ -26,7 +26,7 @@ impl EditedConfig {
     /// Applies the instructions, one after the other.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], in docker's words.
+    /// [`crate::ErrorKind::BadArgument`], with Docker's message.
     pub(super) fn apply_instructions(&mut self, changes: &[String]) -> Result<()> {
         let has_command = self.config.cmd.clone();
         let mut sets_command = false;
@@ -92,20 +92,20 @@ impl EditedConfig {
 
 /// Joins lines into whole instructions: a trailing backslash continues a line, and `#` starts a comment line.
 fn join_continuation_lines(changes: &[String]) -> Vec<String> {
-    let mut whole = Vec::new();
-    let mut begun = String::new();
+    let mut joined = Vec::new();
+    let mut partial = String::new();
     for line in changes.iter().flat_map(|change| change.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         match line.strip_suffix('\\') {
-            Some(line) => begun.push_str(line),
-            None => whole.push(std::mem::take(&mut begun) + line),
+            Some(line) => partial.push_str(line),
+            None => joined.push(std::mem::take(&mut partial) + line),
         }
     }
-    whole.extend((!begun.is_empty()).then_some(begun));
-    whole
+    joined.extend((!partial.is_empty()).then_some(partial));
+    joined
 }
 
 /// Parses a JSON array of strings, if the input is one.
@@ -123,22 +123,22 @@ fn parse_command(text: &str, shell: &[String]) -> Vec<String> {
     parse_json_array(text).unwrap_or_else(script)
 }
 
-fn require_arguments(instruction: &str, words: &[String]) -> Result<(), String> {
-    if words.is_empty() { Err(format!("{instruction} requires at least one argument")) } else { Ok(()) }
+fn require_arguments(instruction: &str, args: &[String]) -> Result<(), String> {
+    if args.is_empty() { Err(format!("{instruction} requires at least one argument")) } else { Ok(()) }
 }
 
 fn parse_single_argument(instruction: &str, text: &str, env: &[String]) -> Result<String, String> {
     match split_words(text).as_slice() {
-        [word] => expand_quotes_and_variables(word, env, 0),
+        [arg] => expand_quotes_and_variables(arg, env, 0),
         _ => Err(format!("{instruction} requires exactly one argument")),
     }
 }
 
-/// `NAME=VALUE …`, or `NAME VALUE` with blanks in the value.
+/// Parses `NAME=VALUE …`, or `NAME VALUE`, whose value may contain spaces.
 fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec<(String, String)>, String> {
-    let words = split_words(text);
-    require_arguments(instruction, &words)?;
-    if !words[0].contains('=') {
+    let args = split_words(text);
+    require_arguments(instruction, &args)?;
+    if !args[0].contains('=') {
         let (name, value) =
             text.split_once(char::is_whitespace).ok_or(format!("{instruction} must have two arguments"))?;
         return Ok(vec![(
@@ -146,36 +146,36 @@ fn parse_key_values(instruction: &str, text: &str, env: &[String]) -> Result<Vec
             expand_quotes_and_variables(value.trim(), env, 0)?,
         )]);
     }
-    let pair = |word: &String| {
-        let missing = || format!("Syntax error - can't find = in {word:?}. Must be of the form: name=value");
-        let (name, value) = word.split_once('=').ok_or_else(missing)?;
+    let pair = |arg: &String| {
+        let missing = || format!("Syntax error - can't find = in {arg:?}. Must be of the form: name=value");
+        let (name, value) = arg.split_once('=').ok_or_else(missing)?;
         match expand_quotes_and_variables(name, env, 0)? {
             name if name.is_empty() => Err(format!("{instruction} names can not be blank")),
             name => Ok((name, expand_quotes_and_variables(value, env, 0)?)),
         }
     };
-    words.iter().map(pair).collect()
+    args.iter().map(pair).collect()
 }
 
 pub(super) fn set_env_var(env: &mut Vec<String>, name: &str, value: &str) {
     let variable = format!("{name}={value}");
-    match env.iter_mut().find(|known| known.split('=').next() == Some(name)) {
-        Some(known) => *known = variable,
+    match env.iter_mut().find(|existing| existing.split('=').next() == Some(name)) {
+        Some(existing) => *existing = variable,
         None => env.push(variable),
     }
 }
 
 pub(super) fn insert_sorted(names: &mut Vec<String>, name: String) {
-    if let Err(place) = names.binary_search(&name) {
-        names.insert(place, name);
+    if let Err(index) = names.binary_search(&name) {
+        names.insert(index, name);
     }
 }
 
 pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[String]) -> Result<(), String> {
-    let given = split_words(text);
-    require_arguments("EXPOSE", &given)?;
-    for word in given {
-        for ports in expand_quotes_and_variables(&word, env, 0)?.split_whitespace() {
+    let args = split_words(text);
+    require_arguments("EXPOSE", &args)?;
+    for arg in args {
+        for ports in expand_quotes_and_variables(&arg, env, 0)?.split_whitespace() {
             // The host part is ignored.
             let ports = ports.rsplit(':').next().unwrap_or_default();
             let (first, last, protocol) =
@@ -186,7 +186,7 @@ pub(super) fn add_exposed_ports(exposed: &mut Vec<String>, text: &str, env: &[St
     Ok(())
 }
 
-/// `NONE`, or `[--FLAG=VALUE …] CMD COMMAND`.
+/// Parses the arguments of `HEALTHCHECK`: `NONE`, or `[--FLAG=VALUE …] CMD COMMAND`.
 fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
     let mut check = HealthCheck::default();
     let mut rest = text;
@@ -216,7 +216,7 @@ fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
         ("", _) => return Err("HEALTHCHECK requires at least one argument".to_owned()),
         ("NONE", _) if rest.is_empty() => vec!["NONE".to_owned()],
         ("NONE", _) => return Err("HEALTHCHECK NONE takes no arguments".to_owned()),
-        ("CMD", Some(words)) if !words.is_empty() => [vec!["CMD".to_owned()], words].concat(),
+        ("CMD", Some(args)) if !args.is_empty() => [vec!["CMD".to_owned()], args].concat(),
         ("CMD", None) if !rest.is_empty() => vec!["CMD-SHELL".to_owned(), rest.to_owned()],
         ("CMD", _) => return Err("missing command after HEALTHCHECK CMD".to_owned()),
         (kind, _) => return Err(format!("Unknown type {kind:?} in HEALTHCHECK (try CMD)")),
@@ -224,7 +224,7 @@ fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
     Ok(check)
 }
 
-/// An instruction for images that are built from this one.
+/// Parses an `ONBUILD` trigger, which runs in builds that use this image as their base.
 fn parse_onbuild_trigger(text: &str) -> Result<String, String> {
     match text.split_whitespace().next().unwrap_or_default().to_ascii_uppercase().as_str() {
         "" => Err("ONBUILD requires at least one argument".to_owned()),
@@ -234,13 +234,13 @@ fn parse_onbuild_trigger(text: &str) -> Result<String, String> {
     }
 }
 
-/// Splits at blanks outside of quotes; quotes and backslashes stay.
+/// Splits at whitespace outside quotes, and keeps quotes and backslashes.
 fn split_words(text: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
+    let mut tokens = vec![String::new()];
     let (mut quote, mut is_escaped) = (None, false);
     for character in text.chars() {
         if character.is_whitespace() && quote.is_none() && !is_escaped {
-            words.push(String::new());
+            tokens.push(String::new());
             continue;
         }
         match (quote, character) {
@@ -250,18 +250,18 @@ fn split_words(text: &str) -> Vec<String> {
             _ => {}
         }
         is_escaped = character == '\\' && !is_escaped && quote != Some('\'');
-        if let Some(word) = words.last_mut() {
-            word.push(character);
+        if let Some(token) = tokens.last_mut() {
+            token.push(character);
         }
     }
-    words.retain(|word| !word.is_empty());
-    words
+    tokens.retain(|token| !token.is_empty());
+    tokens
 }
 
 /// Removes quotes and backslashes, and expands variables.
-fn expand_quotes_and_variables(word: &str, env: &[String], depth: usize) -> Result<String, String> {
+fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Result<String, String> {
     let unfinished = |quote: &str| format!("unexpected end of statement while looking for matching {quote}-quote");
-    let mut characters = word.chars().peekable();
+    let mut characters = token.chars().peekable();
     let (mut text, mut is_quoted) = (String::new(), false);
     while let Some(character) = characters.next() {
         match character {
@@ -284,11 +284,11 @@ fn expand_quotes_and_variables(word: &str, env: &[String], depth: usize) -> Resu
     if is_quoted { Err(unfinished("double")) } else { Ok(text) }
 }
 
-/// What follows a `$`: `NAME`, `{NAME}`, or `{NAME:-DEFAULT}` and its like.
+/// Expands the text after a `$`: `NAME`, `{NAME}`, or a form with a modifier such as `{NAME:-DEFAULT}`.
 fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: usize) -> Result<String, String> {
     let value = |name: &str| {
-        let known = env.iter().filter_map(|variable| variable.split_once('='));
-        known.into_iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_owned())
+        let defined = env.iter().filter_map(|variable| variable.split_once('='));
+        defined.into_iter().find(|(defined, _)| *defined == name).map(|(_, value)| value.to_owned())
     };
     let is_named = |character: &char| character.is_ascii_alphanumeric() || *character == '_';
     if characters.next_if_eq(&'{').is_none() {
@@ -310,7 +310,7 @@ fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: 
     }
     let end = inside.find(|character| !is_named(&character)).unwrap_or(inside.len());
     let (name, modifier) = inside.split_at(end);
-    // With a colon, an empty value is none.
+    // With a colon, an empty variable counts as unset.
     let (found, rest) = match modifier.strip_prefix(':') {
         Some(rest) => (value(name).filter(|value| !value.is_empty()), rest),
         None => (value(name), modifier),
@@ -335,12 +335,12 @@ mod tests {
         changed.apply_instructions(&changes).map(|()| changed)
     }
 
-    fn text(words: &[&str]) -> Vec<String> {
-        words.iter().map(|word| (*word).to_owned()).collect()
+    fn text(items: &[&str]) -> Vec<String> {
+        items.iter().map(|item| (*item).to_owned()).collect()
     }
 
     #[test]
-    fn every_instruction_has_its_effect() {
+    fn commit_change_instructions_update_the_image_config() {
         let env = text(&["PATH=/bin", "A=1"]);
         let before = ImageConfig { env, working_dir: "/srv".to_owned(), ..ImageConfig::default() };
         let changes = [
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_go_with_the_program_that_they_were_for() {
+    fn entrypoint_change_clears_inherited_cmd() {
         let before = ImageConfig { cmd: text(&["old"]), ..ImageConfig::default() };
         let both = |changes: &[&str]| {
             let config = changed(before.clone(), changes).unwrap().config;
@@ -384,8 +384,8 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_refuses_is_refused() {
-        for (change, words) in [
+    fn invalid_commit_change_instructions_are_rejected() {
+        for (change, expected) in [
             ("RUN make", "RUN is not a valid change command"),
             ("ENV", "ENV requires at least one argument"),
             ("ENV a", "ENV must have two arguments"),
@@ -399,7 +399,7 @@ mod tests {
             ("ONBUILD FROM x", "FROM isn't allowed as an ONBUILD trigger"),
         ] {
             let error = changed(ImageConfig::default(), &[change]).unwrap_err().to_string();
-            assert!(error.contains(words), "{change}: {error}");
+            assert!(error.contains(expected), "{change}: {error}");
         }
         let deep = format!("ENV a={}", "${b:-".repeat(10_000) + &"}".repeat(10_000));
         changed(ImageConfig::default(), &[&deep]).unwrap_err();

@@ -1,4 +1,4 @@
-//! `GET /images/NAME/history`.
+//! `GET /images/NAME/history`: lists the steps that built an image.
 
 use skep_image::{HistoryEntry, Image, Reference};
 

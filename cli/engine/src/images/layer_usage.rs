@@ -3,7 +3,7 @@
 use skep_image::{Digest, Image};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Every layer's size, and how many images have it.
+/// Each layer's size, and the number of images that use it.
 pub(crate) struct Layers(BTreeMap<Digest, (u64, usize)>);
 
 impl Layers {

@@ -35,14 +35,13 @@ impl Engine {
     /// Lists images, newest first, each with its matching names.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read, [`crate::ErrorKind::NotFound`] for an image
-    /// that it names.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter, [`crate::ErrorKind::NotFound`] if a filter names a missing image.
     pub fn list_images(&self, request: &ListImages) -> Result<Vec<Summary>> {
         let runtime = self.runtime()?;
         let filters = &request.filters;
         filters.reject_unknown_keys(&["dangling", "label", "label!", "before", "since", "until", "reference"])?;
         let dangling = filters.flag("dangling")?;
-        let wanted = NameFilter::from_request(request)?;
+        let name_filter = NameFilter::from_request(request)?;
         let created = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(runtime.images().resolve(name)?.created)
@@ -64,8 +63,8 @@ impl Engine {
                 && since.is_none_or(|since| image.created.is_some_and(|created| created > since))
         });
         let users = if request.containers { Some(runtime.list(true)?) } else { None };
-        let shown = images.iter().filter_map(|image| {
-            let summary = to_image_summary(image, &wanted)?;
+        let summaries = images.iter().filter_map(|image| {
+            let summary = to_image_summary(image, &name_filter)?;
             let containers = users.as_ref().map_or(-1, |users| {
                 let count = users.iter().filter(|container| container.image_id == summary.id).count();
                 i64::try_from(count).unwrap_or(i64::MAX)
@@ -74,7 +73,7 @@ impl Engine {
             let manifests = request.manifests.then(|| to_docker_manifests(&runtime, image));
             Some(Summary { containers, shared_size, manifests, ..summary })
         });
-        Ok(shown.collect())
+        Ok(summaries.collect())
     }
 }
 
@@ -98,7 +97,7 @@ impl NameFilter {
     }
 
     fn matches(&self, name: &Reference) -> bool {
-        let (repository, whole) = (name.familiar_name(), name.familiar_reference());
+        let (repository, reference) = (name.familiar_name(), name.familiar_reference());
         let is_named = match (&self.name, &self.exact, &self.pattern) {
             (Some(text), Some(exact), _) => {
                 exact == name || (Reference::repository(text).is_some() && exact.name() == name.name())
@@ -106,7 +105,7 @@ impl NameFilter {
             (_, _, Some(pattern)) => pattern.is_match(&repository),
             _ => true,
         };
-        let forms = [repository, whole, name.name(), name.to_string()];
+        let forms = [repository, reference, name.name(), name.to_string()];
         let matches = |pattern: &Regex| forms.iter().any(|form| pattern.is_match(form));
         is_named && (self.patterns.is_empty() || self.patterns.iter().any(matches))
     }
@@ -119,17 +118,17 @@ impl NameFilter {
             |digest: &&Reference| self.matches(digest) || tagged.iter().any(|name| name.name() == digest.name());
         let pinned: Vec<String> = digests.iter().filter(is_shown).filter_map(format_repo_digest).collect();
         let is_nameless = tags.is_empty() && digests.is_empty();
-        let is_asked_for = match is_nameless {
+        let is_match = match is_nameless {
             true => self.name.is_none() && self.patterns.is_empty(),
             false => !tagged.is_empty() || !pinned.is_empty(),
         };
-        is_asked_for.then(|| (tagged.into_iter().map(Reference::familiar_reference).collect(), pinned))
+        is_match.then(|| (tagged.into_iter().map(Reference::familiar_reference).collect(), pinned))
     }
 }
 
 /// An image's summary with its matching names; `None` if no name matches.
-fn to_image_summary(image: &Image, wanted: &NameFilter) -> Option<Summary> {
-    let (repo_tags, repo_digests) = wanted.matching_names(&image.references, &image.repo_digests)?;
+fn to_image_summary(image: &Image, name_filter: &NameFilter) -> Option<Summary> {
+    let (repo_tags, repo_digests) = name_filter.matching_names(&image.references, &image.repo_digests)?;
     let size = i64::try_from(image.size).unwrap_or(i64::MAX);
     Some(Summary {
         containers: -1,
@@ -165,7 +164,7 @@ fn glob_to_regex(text: &str) -> Result<Regex> {
     Regex::new(&pattern).map_err(|_| invalid())
 }
 
-/// The rest of a class, whose opening bracket was read.
+/// Parses a glob's character class after its opening bracket.
 fn parse_char_class(characters: &mut std::str::Chars<'_>) -> Option<String> {
     let literal = |character: char| format!("\\x{{{:x}}}", u32::from(character));
     let mut class = String::from("[");
@@ -204,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_those_of_go() {
+    fn image_reference_filter_follows_go_glob_syntax() {
         for (pattern, text, expected) in [
             ("nginx", "nginx", true),
             ("ng*", "nginx", true),
@@ -228,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_shown_that_are_asked_for() {
+    fn image_list_shows_only_names_that_match_the_filter() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let pinned = |name: &str| format!("{name}@{digest}");
         let among = |name: &str, pattern: &str, tags: &[&str], digests: &[&str]| {
@@ -257,12 +256,12 @@ mod tests {
             assert_eq!(among(name, pattern, &tags, &digests), expected, "{name} {pattern}");
         }
         assert_eq!(among("box", "", &["other:1"], &["box"]), Some(pinned("box")));
-        // What has no name is shown to who asks for none.
+        // An untagged image is listed only if there is no name filter.
         assert_eq!((among("", "", &[], &[]), among("", "*", &[], &[])), (Some(String::new()), None));
     }
 
     #[test]
-    fn many_stars_take_no_time() {
+    fn glob_with_many_stars_does_not_backtrack_exponentially() {
         let pattern = glob_to_regex(&"*a".repeat(40)).unwrap();
         assert!(!pattern.is_match(&"a".repeat(2000).replace("aaaa", "aaab")));
     }

@@ -78,7 +78,7 @@ mod tests {
     use crate::images::ListImages;
 
     #[test]
-    fn an_image_that_was_made_here_is_listed_with_its_manifest() {
+    fn locally_created_image_is_listed_with_its_manifest() {
         let directory = tempfile::tempdir().unwrap();
         let [root, run_root] = ["root", "run"].map(|name| directory.path().join(name));
         let engine = Engine::new(Roots { root, run_root, ..Roots::default() });

@@ -20,9 +20,9 @@ const RESULTS_DEFAULT: i64 = 25;
 pub struct SearchImages {
     /// The search term, prefixed with the registry unless that is Docker Hub.
     pub term: String,
-    /// How many results there are at most; 0 for docker's 25.
+    /// The maximum number of results; 0 means Docker's default of 25.
     pub limit: i64,
-    /// `stars`, `is-official`, `is-automated`.
+    /// The filters `stars`, `is-official` and `is-automated`.
     pub filters: Filters,
 }
 
@@ -49,7 +49,7 @@ impl Engine {
         .await?;
         let pushed = skep_image::push(runtime.images(), reference, options, progress).await?;
         let (reference, id) = (reference.clone(), pushed.id);
-        let told = run_blocking(move || {
+        let record_event = run_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().record_image_event(
                 "push",
@@ -59,15 +59,15 @@ impl Engine {
             );
             Ok(())
         });
-        // It may be removed by now.
-        told.await.ok();
+        // The image may have been removed since the push.
+        record_event.await.ok();
         Ok(pushed)
     }
 
-    /// The tags that a repository has here.
+    /// The local tags of a repository.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] where there is none.
+    /// [`crate::ErrorKind::NotFound`] if the repository has no local tag.
     pub fn local_tags(&self, repository: &Reference) -> Result<Vec<Reference>> {
         let tags = self.runtime()?.images().repository_tags(repository)?;
         match tags.is_empty() {
@@ -99,7 +99,7 @@ impl Engine {
         Ok(Distribution { descriptor, platforms: found.platforms.into_iter().map(Into::into).collect() })
     }
 
-    /// Looks for repositories in a registry.
+    /// Searches a registry for repositories.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid limit or filter, or a registry error.

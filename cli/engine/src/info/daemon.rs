@@ -74,9 +74,9 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         cpu_set: Some(true),
         pids_limit: Some(true),
         oom_kill_disable: Some(!is_unified),
-        // Turned on when the first network needs it.
+        // skep enables forwarding when the first network needs it.
         ipv4_forwarding: Some(true),
-        // Old clients warn where they are off, which is how skep wants them.
+        // skep does not want bridge netfilter enabled, but old clients warn if these fields are false.
         bridge_nf_iptables: Some(true),
         bridge_nf_ip6tables: Some(true),
         debug: Some(false),
@@ -124,22 +124,22 @@ fn into_json_object(value: Value) -> Map<String, Value> {
 mod tests {
     use super::*;
 
-    /// Of what docker 20.10 says, what is missing.
-    fn missing(recorded: &str, told: &Value) -> Vec<String> {
+    /// The keys of Docker 20.10's recorded response that skep's response lacks.
+    fn missing(recorded: &str, response: &Value) -> Vec<String> {
         let recorded: Map<String, Value> = serde_json::from_str(recorded).unwrap();
-        recorded.keys().filter(|name| told.get(name.as_str()).is_none()).cloned().collect()
+        recorded.keys().filter(|name| response.get(name.as_str()).is_none()).cloned().collect()
     }
 
     #[test]
-    fn nothing_is_left_out_that_clients_look_for() {
+    fn info_and_version_have_the_fields_of_docker_20_10() {
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
         let info = Info { plugins: Some(Map::new()), cgroup_version: Some("2".to_owned()), ..Info::default() };
         let info = Info { root_dir: Some("/var/lib/skep".to_owned()), ..info };
-        let told = serde_json::to_value(with_daemon_fields(info, &labels)).unwrap();
-        // A limit that kernels do not know any more.
+        let response = serde_json::to_value(with_daemon_fields(info, &labels)).unwrap();
+        // Current kernels no longer support the kernel memory limit.
         let recorded = include_str!("../../tests/fixtures/info.json");
-        assert_eq!(missing(recorded, &told), ["KernelMemory", "KernelMemoryTCP"]);
-        assert_eq!(told["Labels"], json!(["disk=ssd"]));
+        assert_eq!(missing(recorded, &response), ["KernelMemory", "KernelMemoryTCP"]);
+        assert_eq!(response["Labels"], json!(["disk=ssd"]));
         let version = serde_json::to_value(daemon_version("1.24", "1.55")).unwrap();
         let recorded = include_str!("../../tests/fixtures/version.json");
         assert!(missing(recorded, &version).is_empty());

@@ -93,7 +93,7 @@ impl Swarm {
         self.for_each_node(|node_id| async move {
             let mut spared_volumes = BTreeSet::new();
             if selection.volumes.is_some() {
-                // For each node anew: its turn may come minutes after the first one's.
+                // List the volumes again for each node, whose prune may start minutes after the first node's.
                 let state = self.client().list_volumes(ListVolumesRequest {}).await.map_err(|error| {
                     Error::from(error).because("nothing was pruned: cannot ask the leader which volumes services use")
                 })?;
@@ -126,8 +126,8 @@ impl Swarm {
     {
         let mut calls = Vec::new();
         for node in self.list_nodes(&ListNodes::default()).await? {
-            let answer = call(node.id.clone());
-            calls.push(await_unless_down(node, answer));
+            let response = call(node.id.clone());
+            calls.push(await_unless_down(node, response));
         }
         let mut results: Vec<NodeResult<T>> = stream::iter(calls).buffer_unordered(CONCURRENCY).collect().await;
         results.sort_by(|a, b| natural_order(&a.hostname, &b.hostname).then_with(|| a.node_id.cmp(&b.node_id)));
@@ -142,10 +142,10 @@ impl Swarm {
     ) -> Result<T> {
         let malformed = |error| Error::new(ErrorKind::Internal, format!("malformed maintenance message: {error}"));
         let request = serde_json::to_vec(request).map_err(malformed)?;
-        let answer = timeout(limit, self.client().maintain(&node_id, request)).await.map_err(|_| {
+        let response = timeout(limit, self.client().maintain(&node_id, request)).await.map_err(|_| {
             Error::new(ErrorKind::Timeout, format!("no answer within {} s; it may still be working", limit.as_secs()))
         })?;
-        let answer = answer.map_err(|error| match error.kind() {
+        let response = response.map_err(|error| match error.kind() {
             // Release 0.2.0 has no status code for this.
             _ if error.to_string().contains("the node does not understand the request") => {
                 Error::new(ErrorKind::NotSupported, "its version is too old for this command: upgrade it")
@@ -156,16 +156,16 @@ impl Swarm {
             ErrorKind::Unavailable => Error::from(error).because("cannot reach it on port 7946/tcp"),
             _ => error.into(),
         })?;
-        serde_json::from_slice(&answer).map_err(malformed)
+        serde_json::from_slice(&response).map_err(malformed)
     }
 }
 
-pub(crate) async fn await_unless_down<T>(node: Node, answer: impl Future<Output = Result<T>>) -> NodeResult<T> {
+pub(crate) async fn await_unless_down<T>(node: Node, response: impl Future<Output = Result<T>>) -> NodeResult<T> {
     let result = match node.status.state.as_deref() {
         Some("down") => {
             Err(Error::new(ErrorKind::Unavailable, "it is down: start it or, if it is lost, run `skep node rm`"))
         }
-        _ => answer.await,
+        _ => response.await,
     };
     let hostname = if node.hostname().is_empty() { node.id.clone() } else { node.hostname().to_owned() };
     NodeResult { node_id: node.id, hostname, result }

@@ -17,7 +17,7 @@ impl Engine {
     /// Removes images that no container uses. In a swarm, it keeps those of the stacks' recent releases.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] for a filter that cannot be read.
+    /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
     pub fn prune_images(&self, request: &PruneImages) -> Result<PrunedImages> {
         let (pruned, warning) = self.prune_images_with_warning(request)?;
         if let Some(warning) = warning {
@@ -44,10 +44,10 @@ impl Engine {
             }
             _ => (Vec::new(), None),
         };
-        let spared = ServiceImages::parse(&names);
+        let protected = ServiceImages::parse(&names);
         let pruned = match names.is_empty() {
             true => self.prune_images_except(request, None),
-            false => self.prune_images_except(request, Some(&|image| spared.contains(image))),
+            false => self.prune_images_except(request, Some(&|image| protected.contains(image))),
         };
         Ok((pruned?, warning))
     }
@@ -61,8 +61,8 @@ impl Engine {
             let call = async {
                 Ok(self.connect_to_local_agent().await?.list_release_images(ListReleaseImagesRequest {}).await?.images)
             };
-            let answer = runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, call).await });
-            answer.map_err(|_| failed(&"the managers do not answer"))?
+            let response = runtime.block_on(async { tokio::time::timeout(LOOKUP_TIMEOUT, call).await });
+            response.map_err(|_| failed(&"the managers do not answer"))?
         };
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, fetch).map_err(|it| failed(&it))?;

@@ -39,7 +39,7 @@ impl Engine {
             )
         })?;
         let engine = self.clone();
-        let answer = match request {
+        let response = match request {
             Request::DiskUsage { verbose } => {
                 let usage = run_blocking(move || engine.disk_usage(&Kind::ALL)).await?;
                 let totals = Kind::ALL.map(|kind| kind.totals(&usage));
@@ -64,7 +64,7 @@ impl Engine {
                 serde_json::to_vec(&())
             }
         };
-        answer.map_err(|error| Error::new(ErrorKind::Internal, format!("cannot encode the answer: {error}")))
+        response.map_err(|error| Error::new(ErrorKind::Internal, format!("cannot encode the answer: {error}")))
     }
 
     /// Also returns after a timeout: the removal then names the container.
@@ -110,7 +110,7 @@ impl Engine {
         spared_volumes: BTreeSet<String>,
         service_images: impl Future<Output = Result<ServiceImages>>,
     ) -> NodePrune {
-        let (mut report, mut kept) = (PruneReport::default(), Vec::new());
+        let (mut report, mut retained) = (PruneReport::default(), Vec::new());
         if let Some(filters) = selection.containers {
             let engine = self.clone();
             let result = run_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
@@ -126,11 +126,11 @@ impl Engine {
         if let Some(filters) = selection.volumes {
             let (engine, request) = (self.clone(), PruneVolumes { filters });
             let result = run_blocking(move || {
-                let kept = engine.describe_kept_volumes(&request, &spared_volumes)?;
-                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, kept))
+                let retained = engine.describe_kept_volumes(&request, &spared_volumes)?;
+                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, retained))
             });
             let (pruned, notes) = report.record_error("volumes", result.await);
-            kept = notes;
+            retained = notes;
             report.volumes = pruned.volumes_deleted;
             report.space_reclaimed += pruned.space_reclaimed;
         }
@@ -150,7 +150,7 @@ impl Engine {
             let reclaimed = report.record_error("the build cache", result);
             report.space_reclaimed += reclaimed;
         }
-        NodePrune { report, kept }
+        NodePrune { report, kept: retained }
     }
 }
 

@@ -80,10 +80,10 @@ fn explain_limits_error(error: skep_runtime::Error, has_removed: bool) -> Error 
 
 /// Keeps the archive within its limits. Never returns.
 pub(crate) async fn sweep_periodically(archive: LogArchive) {
-    let (mut kept, mut last_error) = (None, None);
+    let (mut cached_sweeper, mut last_error) = (None, None);
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let mut sweeper = kept.take().unwrap_or_else(|| LogSweeper::new(archive.clone()));
+        let mut sweeper = cached_sweeper.take().unwrap_or_else(|| LogSweeper::new(archive.clone()));
         let Ok((outcome, sweeper)) = crate::spawn_blocking(move || (sweeper.sweep_if_due(), sweeper)).await else {
             continue;
         };
@@ -91,6 +91,6 @@ pub(crate) async fn sweep_periodically(archive: LogArchive) {
         if error.is_some() && error != last_error {
             tracing::warn!(error, "cannot apply the limits of the log archive; retrying");
         }
-        (kept, last_error) = (Some(sweeper), error);
+        (cached_sweeper, last_error) = (Some(sweeper), error);
     }
 }

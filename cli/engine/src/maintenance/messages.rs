@@ -94,7 +94,7 @@ pub struct PruneReport {
     pub volumes: Vec<String>,
     /// Image names, images and layers.
     pub images: Vec<Deleted>,
-    /// In bytes.
+    /// The reclaimed disk space in bytes.
     pub space_reclaimed: u64,
     /// One for each kind of object that could not be pruned. The other kinds were.
     pub errors: Vec<String>,

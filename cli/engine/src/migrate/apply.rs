@@ -32,11 +32,11 @@ impl Engine {
             let kind = step.first().map_or("", |item| item.kind.word());
             error.because(format!("cannot migrate {kind} {}", names.join(", ")))
         };
-        let brought = match step {
+        let result = match step {
             [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.migrate_item(item).await,
             images => self.migrate_images(docker, images, progress).await,
         };
-        brought.map_err(failed)
+        result.map_err(failed)
     }
 
     async fn migrate_images(
@@ -45,17 +45,17 @@ impl Engine {
         images: &[&Item],
         progress: Arc<dyn Progress>,
     ) -> Result<Vec<String>> {
-        let (mut asked, mut names) = (Vec::new(), Vec::new());
+        let (mut export_names, mut names) = (Vec::new(), Vec::new());
         for item in images {
             if let Some(MigrationWork::Image(called, free)) = &item.work {
-                asked.extend(called.iter().cloned());
+                export_names.extend(called.iter().cloned());
                 names.extend(free.iter().cloned());
             }
         }
         let engine = self.clone();
         let request = LoadImages { platform: None, names: Some(names) };
         docker
-            .export_images(&asked, move |archive| engine.load_images(&request, archive, &*progress).map(drop))
+            .export_images(&export_names, move |archive| engine.load_images(&request, archive, &*progress).map(drop))
             .await?;
         Ok(Vec::new())
     }
@@ -77,7 +77,7 @@ impl Engine {
                     .await?;
             }
             Some(MigrationWork::Network(request)) => _ = self.migrate_network(request).await?,
-            Some(MigrationWork::Container(making)) => return self.migrate_container(making).await,
+            Some(MigrationWork::Container(creation)) => return self.migrate_container(creation).await,
             Some(MigrationWork::Start) => return run_blocking(move || engine.start_container(&name)).await,
             Some(MigrationWork::Config(spec)) => _ = self.swarm().await?.create_blob(BlobKind::Config, spec).await?,
             Some(MigrationWork::Labels(labels)) => {
@@ -90,20 +90,20 @@ impl Engine {
         Ok(Vec::new())
     }
 
-    async fn migrate_container(&self, making: &ContainerCreation) -> Result<Vec<String>> {
-        let ContainerCreation { request, image, volumes, starts } = making;
+    async fn migrate_container(&self, creation: &ContainerCreation) -> Result<Vec<String>> {
+        let ContainerCreation { request, image, volumes, starts } = creation;
         let (engine, mut request, image, volumes) = (self.clone(), (**request).clone(), image.clone(), volumes.clone());
         let request = run_blocking(move || {
             engine.require_volumes(&volumes)?;
-            let wanted = &mut request.body.config.image;
-            *wanted = engine.local_image_name(wanted, &image)?;
+            let image_name = &mut request.body.config.image;
+            *image_name = engine.local_image_name(image_name, &image)?;
             Ok(request)
         });
-        let made = self.create_container(request.await?).await?;
-        let mut warnings = made.warnings;
+        let created = self.create_container(request.await?).await?;
+        let mut warnings = created.warnings;
         if *starts {
             let engine = self.clone();
-            warnings.extend(run_blocking(move || engine.start_container(&made.id)).await?);
+            warnings.extend(run_blocking(move || engine.start_container(&created.id)).await?);
         }
         Ok(warnings)
     }
@@ -111,10 +111,10 @@ impl Engine {
     async fn migrate_service(&self, spec: &ServiceSpec, volumes: &[String]) -> Result<Vec<String>> {
         let (engine, volumes) = (self.clone(), volumes.to_vec());
         run_blocking(move || engine.require_volumes(&volumes)).await?;
-        // The image is named as docker has pinned it.
+        // Keep the image reference that Docker has pinned.
         let pinning = Pinning { as_named: true, ..Pinning::default() };
-        let made = self.swarm().await?.create_service(spec, &PullOptions::default(), pinning).await?;
-        Ok(made.warnings.unwrap_or_default())
+        let created = self.swarm().await?.create_service(spec, &PullOptions::default(), pinning).await?;
+        Ok(created.warnings.unwrap_or_default())
     }
 
     /// Fails if a volume was not migrated: an empty one would be created instead and mistaken for it afterwards.
@@ -123,11 +123,11 @@ impl Engine {
     }
 
     /// The local name of a container's image: the requested name, or the id if that name now refers to another image.
-    fn local_image_name(&self, asked: &str, image: &Image) -> Result<String> {
+    fn local_image_name(&self, requested: &str, image: &Image) -> Result<String> {
         let images = self.local_image_inventory()?;
         let found = images.iter().find(|other| other.is_same_image(image));
-        let found = found.ok_or_else(|| Error::not_found(format!("No such image: {asked}")))?;
-        let is_named = asked.parse::<Reference>().is_ok_and(|name| found.names.contains(&name));
-        Ok(if is_named { asked.to_owned() } else { found.ids.first().cloned().unwrap_or_default() })
+        let found = found.ok_or_else(|| Error::not_found(format!("No such image: {requested}")))?;
+        let is_named = requested.parse::<Reference>().is_ok_and(|name| found.names.contains(&name));
+        Ok(if is_named { requested.to_owned() } else { found.ids.first().cloned().unwrap_or_default() })
     }
 }

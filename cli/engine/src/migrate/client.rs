@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size limit for responses other than image archives. One may hold the contents of all configs.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// The header in which a daemon says which version of its API it speaks.
+/// The response header with the daemon's API version.
 const API_HEADER: &str = "api-version";
 
 /// A Docker daemon on this host.
@@ -100,9 +100,9 @@ impl Docker {
     async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {
         let silent = |error: &(dyn std::error::Error + 'static)| {
             let (address, reason) = (&self.address, chain_of(error));
-            let words =
+            let message =
                 format!("Cannot connect to the Docker daemon at {address}. Is the docker daemon running? ({reason})");
-            Error::new(ErrorKind::Unavailable, words)
+            Error::new(ErrorKind::Unavailable, message)
         };
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| silent(&error))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| silent(&error))?;
@@ -113,10 +113,10 @@ impl Docker {
             .body(Empty::<Bytes>::new())
             .map_err(|error| Error::bad_argument(format!("invalid Docker request path {path}: {error}")))?;
         let response = sender.send_request(request).await.map_err(|error| silent(&error))?;
-        let answer = DaemonResponse { response, _connection: (sender, driver) };
-        match answer.response.status() {
-            StatusCode::OK => Ok(answer),
-            refused => Err(answer.into_error(refused).await),
+        let daemon_response = DaemonResponse { response, _connection: (sender, driver) };
+        match daemon_response.response.status() {
+            StatusCode::OK => Ok(daemon_response),
+            refused => Err(daemon_response.into_error(refused).await),
         }
     }
 }
@@ -131,10 +131,10 @@ impl DaemonResponse {
     }
 
     async fn into_error(self, status: StatusCode) -> Error {
-        let said = self.read_body().await.unwrap_or_default();
-        let said: ErrorBody = serde_json::from_slice(&said).unwrap_or_default();
+        let body = self.read_body().await.unwrap_or_default();
+        let body: ErrorBody = serde_json::from_slice(&body).unwrap_or_default();
         let kind = if status == StatusCode::NOT_FOUND { ErrorKind::NotFound } else { ErrorKind::Unavailable };
-        Error::new(kind, format!("Error response from daemon: {} ({status})", said.message))
+        Error::new(kind, format!("Error response from daemon: {} ({status})", body.message))
     }
 }
 
@@ -155,11 +155,11 @@ fn negotiate_api_version(theirs: &str) -> Option<String> {
     Some(format!("/v1.{}", minor(theirs)?.min(minor(API_VERSION)?)))
 }
 
-async fn with_timeout<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = |_| {
+async fn with_timeout<T>(response: impl Future<Output = Result<T>>) -> Result<T> {
+    let timeout_error = |_| {
         Error::new(ErrorKind::Timeout, format!("docker did not answer within {} seconds", REQUEST_TIMEOUT.as_secs()))
     };
-    tokio::time::timeout(REQUEST_TIMEOUT, answer).await.map_err(late)?
+    tokio::time::timeout(REQUEST_TIMEOUT, response).await.map_err(timeout_error)?
 }
 
 #[cfg(test)]
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_docker_on_this_machine_is_asked() {
+    fn migration_accepts_only_a_local_docker_unix_socket() {
         assert_eq!(parse_socket_path("unix:///run/docker.sock").unwrap(), PathBuf::from("/run/docker.sock"));
         for address in ["tcp://10.0.0.1:2376", "ssh://me@there", "unix://docker.sock", "/run/docker.sock"] {
             let error = parse_socket_path(address).unwrap_err();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_older_one_decides_on_the_version() {
+    fn api_version_negotiation_picks_the_older_version() {
         assert_eq!(negotiate_api_version("1.41").as_deref(), Some("/v1.41"));
         assert_eq!(negotiate_api_version("1.99"), negotiate_api_version(API_VERSION));
         assert_eq!(negotiate_api_version("2"), None);

@@ -22,7 +22,7 @@ const CONTAINER_MODE_PREFIX: &str = "container:";
 /// The length of Docker's short container ID.
 const SHORT_ID: usize = 12;
 
-/// Its name, without docker's slash.
+/// The container's name without Docker's leading slash.
 pub(super) fn container_name(container: &Container) -> &str {
     container.name.trim_start_matches('/')
 }
@@ -40,7 +40,7 @@ pub(super) fn docker_stop_command(container: &Container) -> String {
     }
 }
 
-/// The volumes that are mounted into it.
+/// The names of the volumes that the container mounts.
 pub(super) fn mounted_volume_names(container: &Container) -> impl Iterator<Item = &str> {
     container.mounts.iter().filter(|mount| mount.kind == "volume").map(|mount| mount.name.as_str())
 }
@@ -56,17 +56,17 @@ pub(super) fn user_network_names(container: &Container) -> impl Iterator<Item = 
     names.filter(|name| !matches!(*name, "bridge" | "host" | "none"))
 }
 
-/// The containers, each after those that it refers to.
-pub(super) fn sort_by_dependencies(there: &DockerInventory) -> Vec<&Container> {
-    let mut waiting: Vec<&Container> = there.containers.iter().filter(|container| !is_swarm_task(container)).collect();
+/// Sorts the containers so that each follows its dependencies.
+pub(super) fn sort_by_dependencies(docker: &DockerInventory) -> Vec<&Container> {
+    let mut waiting: Vec<&Container> = docker.containers.iter().filter(|container| !is_swarm_task(container)).collect();
     let mut ordered = Vec::new();
     while !waiting.is_empty() {
         let names: BTreeSet<&str> = waiting.iter().map(|container| container_name(container)).collect();
         let waits = |container: &&Container| {
-            container_dependency_names(container, there).iter().any(|other| names.contains(other.as_str()))
+            container_dependency_names(container, docker).iter().any(|other| names.contains(other.as_str()))
         };
         let (later, ready): (Vec<_>, Vec<_>) = waiting.iter().copied().partition(waits);
-        // Those that refer to each other are as good in any order.
+        // Containers in a dependency cycle may be created in any order.
         let is_stuck = ready.is_empty();
         ordered.extend(if is_stuck { later.clone() } else { ready });
         waiting = if is_stuck { Vec::new() } else { later };
@@ -74,10 +74,10 @@ pub(super) fn sort_by_dependencies(there: &DockerInventory) -> Vec<&Container> {
     ordered
 }
 
-/// The names of the containers whose namespaces it is in, and of those that it is linked to.
-fn container_dependency_names(container: &Container, there: &DockerInventory) -> Vec<String> {
+/// The names of the containers whose namespaces `container` shares, or to which it links.
+fn container_dependency_names(container: &Container, docker: &DockerInventory) -> Vec<String> {
     let host = &container.host_config;
-    let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| replace_id_with_name(mode, there));
+    let modes = [&host.network_mode, &host.pid_mode, &host.ipc_mode].map(|mode| replace_id_with_name(mode, docker));
     let joined = modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
     let links = host.links.iter().flatten().flatten();
     let linked = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
@@ -85,8 +85,8 @@ fn container_dependency_names(container: &Container, there: &DockerInventory) ->
 }
 
 /// The request that creates an equivalent of Docker's container.
-pub(super) fn to_create_request(container: &Container, there: &DockerInventory) -> CreateContainer {
-    let host = to_migrated_host_config(container, there);
+pub(super) fn to_create_request(container: &Container, docker: &DockerInventory) -> CreateContainer {
+    let host = to_migrated_host_config(container, docker);
     let is_alone =
         matches!(host.network_mode.as_str(), "host" | "none") || host.network_mode.starts_with(CONTAINER_MODE_PREFIX);
     let endpoints = container.network_settings.networks.iter().filter(|_| !is_alone);
@@ -94,7 +94,7 @@ pub(super) fn to_create_request(container: &Container, there: &DockerInventory) 
         .map(|(network, settings)| (network.clone(), requested_endpoint_settings(container, network, settings)))
         .collect();
     let body = CreateRequest {
-        config: to_migrated_config(container, there),
+        config: to_migrated_config(container, docker),
         host_config: Some(host),
         networking_config: Some(NetworkingConfig { endpoints_config: Some(endpoints) }),
         ..CreateRequest::default()
@@ -107,25 +107,24 @@ fn short_id(container: &Container) -> &str {
 }
 
 /// The container's configuration. Docker has already merged the image's settings into it.
-fn to_migrated_config(container: &Container, there: &DockerInventory) -> Config {
+fn to_migrated_config(container: &Container, docker: &DockerInventory) -> Config {
     let mut config = container.config.clone();
-    let is_made_up = config.hostname == short_id(container) || config.hostname == there.machine;
-    if is_made_up || container.host_config.network_mode.starts_with(CONTAINER_MODE_PREFIX) {
+    let is_default_hostname = config.hostname == short_id(container) || config.hostname == docker.hostname;
+    if is_default_hostname || container.host_config.network_mode.starts_with(CONTAINER_MODE_PREFIX) {
         config.hostname.clear();
         config.domainname.clear();
     }
     // An empty list would select the image's entrypoint, which the user has cleared.
-    config.entrypoint =
-        Some(config.entrypoint.filter(|words| !words.is_empty()).unwrap_or_else(|| vec![String::new()]));
-    // Each is mounted by its name.
+    config.entrypoint = Some(config.entrypoint.filter(|args| !args.is_empty()).unwrap_or_else(|| vec![String::new()]));
+    // The host configuration mounts each of these volumes by name.
     config.volumes = None;
     config
 }
 
-fn to_migrated_host_config(container: &Container, there: &DockerInventory) -> HostConfig {
+fn to_migrated_host_config(container: &Container, docker: &DockerInventory) -> HostConfig {
     let mut host = container.host_config.clone();
     for mode in [&mut host.network_mode, &mut host.pid_mode, &mut host.ipc_mode] {
-        *mode = replace_id_with_name(mode, there);
+        *mode = replace_id_with_name(mode, docker);
     }
     // Docker reports its default lists if the user set none. Only empty lists are treated as explicit.
     for paths in [&mut host.masked_paths, &mut host.readonly_paths] {
@@ -140,16 +139,18 @@ fn to_migrated_host_config(container: &Container, there: &DockerInventory) -> Ho
         .map(format_bind_spec);
     let binds: Vec<String> = host.binds.iter().flatten().flatten().cloned().chain(missing).collect();
     host.binds = Some(Some(binds));
-    // What comes from other containers is among the mounts.
+    // The mounts already include the volumes of `--volumes-from`.
     host.volumes_from = None;
     host
 }
 
 /// Fills in the names that Docker generated for anonymous volumes.
 fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
-    for asked in host.mounts.iter_mut().flatten().filter(|asked| asked.kind == "volume" && asked.source.is_empty()) {
-        let found = mounts.iter().find(|mount| same_place(&mount.destination, &asked.target));
-        asked.source = found.map(|mount| mount.name.clone()).unwrap_or_default();
+    for requested in
+        host.mounts.iter_mut().flatten().filter(|requested| requested.kind == "volume" && requested.source.is_empty())
+    {
+        let found = mounts.iter().find(|mount| same_place(&mount.destination, &requested.target));
+        requested.source = found.map(|mount| mount.name.clone()).unwrap_or_default();
     }
 }
 
@@ -157,7 +158,7 @@ fn name_anonymous_volumes(host: &mut HostConfig, mounts: &[MountPoint]) {
 /// containers.
 fn is_explicit_mount(host: &HostConfig, mount: &MountPoint) -> bool {
     let binds = host.binds.iter().flatten().flatten().filter_map(|text| parse_bind(text).ok()).map(|spec| spec.target);
-    let others = host.mounts.iter().flatten().map(|asked| asked.target.clone());
+    let others = host.mounts.iter().flatten().map(|requested| requested.target.clone());
     binds.chain(others).any(|target| same_place(&target, &mount.destination))
 }
 
@@ -168,12 +169,12 @@ fn format_bind_spec(mount: &MountPoint) -> String {
 }
 
 /// Replaces the container or network id in a mode by its name, because ids differ after the migration.
-fn replace_id_with_name(mode: &str, there: &DockerInventory) -> String {
+fn replace_id_with_name(mode: &str, docker: &DockerInventory) -> String {
     if let Some(id) = mode.strip_prefix(CONTAINER_MODE_PREFIX) {
-        let found = there.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
+        let found = docker.containers.iter().find(|other| !id.is_empty() && other.id.starts_with(id));
         return format!("{CONTAINER_MODE_PREFIX}{}", found.map_or(id.trim_start_matches('/'), container_name));
     }
-    let found = there.networks.iter().find(|network| network.id == mode);
+    let found = docker.networks.iter().find(|network| network.id == mode);
     found.map_or_else(|| mode.to_owned(), |network| network.name.clone())
 }
 

@@ -34,12 +34,12 @@ pub(super) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 pub(super) struct Image {
     /// The digests of its configuration and manifests. Which one Docker uses as the ID depends on its image store.
     pub(super) ids: Vec<String>,
-    /// Its names with tags.
+    /// The image's tagged references.
     pub(super) names: Vec<Reference>,
 }
 
 impl Image {
-    /// Whether it is the same one.
+    /// Whether the two images have an ID in common.
     pub(super) fn is_same_image(&self, other: &Self) -> bool {
         self.ids.iter().any(|id| other.ids.contains(id))
     }
@@ -57,7 +57,7 @@ impl Image {
 #[derive(Debug, Default)]
 pub(super) struct DockerInventory {
     /// The hostname, which containers on the host network share.
-    pub(super) machine: String,
+    pub(super) hostname: String,
     pub(super) images: Vec<Image>,
     pub(super) volumes: Vec<Volume>,
     pub(super) networks: Vec<Network>,
@@ -123,7 +123,7 @@ impl From<ListedImage> for Image {
         let names = listed.repo_tags.unwrap_or_default();
         Self {
             ids: std::iter::once(listed.id).chain(manifests).collect(),
-            // Older versions say `<none>:<none>` for none.
+            // Older Docker versions list an untagged image as `<none>:<none>`.
             names: names.iter().filter_map(|name| name.parse().ok()).collect(),
         }
     }
@@ -140,24 +140,24 @@ struct DaemonInfo {
 impl Docker {
     /// Lists all of the daemon's objects.
     pub(super) async fn collect_inventory(&self) -> Result<DockerInventory> {
-        let machine: DaemonInfo = self.get_json("/info").await?;
+        let daemon_info: DaemonInfo = self.get_json("/info").await?;
         let images: Vec<ListedImage> = self.get_json("/images/json?manifests=true").await?;
         let volumes: List = self.get_json("/volumes").await?;
         let mut containers = Vec::new();
         for Summary { id, .. } in self.get_json::<Vec<Summary>>("/containers/json?all=true").await? {
             match self.get_json(&format!("/containers/{id}/json")).await {
-                // Removed meanwhile.
+                // The container was removed after it was listed.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 found => containers.push(found?),
             }
         }
         Ok(DockerInventory {
-            machine: machine.name,
+            hostname: daemon_info.name,
             images: images.into_iter().map(Image::from).collect(),
             volumes: volumes.volumes,
             networks: self.get_json("/networks").await?,
             containers,
-            swarm: if machine.swarm.control_available { Some(self.fetch_swarm_inventory().await?) } else { None },
+            swarm: if daemon_info.swarm.control_available { Some(self.fetch_swarm_inventory().await?) } else { None },
         })
     }
 
@@ -171,22 +171,22 @@ impl Docker {
     }
 }
 
-/// The bridge of a network of docker's.
+/// The name of a Docker network's bridge interface.
 pub(super) fn bridge_name(network: &Network) -> String {
-    let named = network.options.as_ref().and_then(|options| options.get(BRIDGE_OPTION));
-    named.cloned().unwrap_or_else(|| format!("br-{}", network.id.chars().take(12).collect::<String>()))
+    let configured = network.options.as_ref().and_then(|options| options.get(BRIDGE_OPTION));
+    configured.cloned().unwrap_or_else(|| format!("br-{}", network.id.chars().take(12).collect::<String>()))
 }
 
 impl Engine {
     /// Lists the local objects that are relevant to Docker's inventory.
-    pub(super) async fn collect_inventory(&self, there: &DockerInventory) -> Result<LocalInventory> {
+    pub(super) async fn collect_inventory(&self, docker: &DockerInventory) -> Result<LocalInventory> {
         let listed = self.list_networks(&ListNetworks::default()).await?;
         let swarm =
             if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
-        let bridges: Vec<String> = there.networks.iter().map(bridge_name).collect();
-        let directories: Vec<String> = there.volumes.iter().map(|volume| volume.mountpoint.clone()).collect();
+        let bridges: Vec<String> = docker.networks.iter().map(bridge_name).collect();
+        let directories: Vec<String> = docker.volumes.iter().map(|volume| volume.mountpoint.clone()).collect();
         let engine = self.clone();
-        let here = run_blocking(move || {
+        let local = run_blocking(move || {
             let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
             let state = |container: Summary| {
                 let name = container.names.first().map(|name| name.trim_start_matches('/').to_owned());
@@ -204,7 +204,7 @@ impl Engine {
                 ..LocalInventory::default()
             })
         });
-        Ok(LocalInventory { networks: listed.networks, swarm, ..here.await? })
+        Ok(LocalInventory { networks: listed.networks, swarm, ..local.await? })
     }
 
     /// The local images.
@@ -218,7 +218,7 @@ impl Engine {
 
     async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {
         let swarm = self.swarm().await?;
-        let names = |blobs: Vec<Blob>| blobs.iter().map(|blob| blob.name().to_owned()).collect();
+        let names = |objects: Vec<Blob>| objects.iter().map(|object| object.name().to_owned()).collect();
         let services = swarm.list_services(&ListServices::default()).await?;
         Ok(LocalSwarmInventory {
             configs: names(swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?),
@@ -229,7 +229,7 @@ impl Engine {
     }
 }
 
-/// Whether this machine has a network link of that name.
+/// Whether this host has a network interface with this name.
 fn network_interface_exists(name: &str) -> bool {
     nix::net::if_::if_nametoindex(name).is_ok()
 }

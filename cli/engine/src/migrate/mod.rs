@@ -34,10 +34,10 @@ impl Engine {
     ///
     /// # Errors
     /// Docker or this node cannot be queried.
-    pub async fn plan_migration(&self, docker: &Docker, wishes: &MigrationOptions) -> Result<Plan> {
-        let there = docker.collect_inventory().await?;
-        let here = self.collect_inventory(&there).await?;
-        let plan = plan::build_migration_plan(&there, &here, wishes);
+    pub async fn plan_migration(&self, docker: &Docker, options: &MigrationOptions) -> Result<Plan> {
+        let source = docker.collect_inventory().await?;
+        let local = self.collect_inventory(&source).await?;
+        let plan = plan::build_migration_plan(&source, &local, options);
         let engine = self.clone();
         run_blocking(move || {
             Ok(plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error))))

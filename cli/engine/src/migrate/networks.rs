@@ -40,8 +40,9 @@ pub(super) fn find_overlapping_subnet<'a>(network: &Network, here: &'a LocalInve
     let others = here.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
     let mut others =
         others.flat_map(|other| parse_network_subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
-    let is_shared =
-        |other: &IpNet| parse_network_subnets(network).any(|own| own.contains(other) || other.contains(&own));
+    let is_shared = |other: &IpNet| {
+        parse_network_subnets(network).any(|candidate| candidate.contains(other) || other.contains(&candidate))
+    };
     others.find(|(_, subnet)| !network.config_only && is_shared(subnet))
 }
 
@@ -68,7 +69,7 @@ pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> Cre
     let mut options = network.options.clone().unwrap_or_default();
     let is_taken = find_conflicting_bridge(network, here).is_some();
     options.retain(|name, _| !(IMPLICIT_OPTIONS.contains(&name.as_str()) || is_taken && name == BRIDGE_OPTION));
-    let pools = network.ipam.config.iter().flatten().map(|given| to_ipam_config(network, given));
+    let pools = network.ipam.config.iter().flatten().map(|pool| to_ipam_config(network, pool));
     CreateRequest {
         enable_ipv4: network.enable_ipv4,
         enable_ipv6: Some(Some(network.enable_ipv6)),
@@ -80,10 +81,10 @@ pub(super) fn to_create_request(network: &Network, here: &LocalInventory) -> Cre
 }
 
 /// On an overlay, IPv6 addresses are derived from the IPv4 ones, so only the IPv6 subnet is kept.
-fn to_ipam_config(network: &Network, given: &IpamConfig) -> IpamConfig {
-    let is_ipv6 = given.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'));
+fn to_ipam_config(network: &Network, pool: &IpamConfig) -> IpamConfig {
+    let is_ipv6 = pool.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'));
     match is_ipv6 && network.driver == "overlay" {
-        true => IpamConfig { subnet: given.subnet.clone(), ..IpamConfig::default() },
-        false => given.clone(),
+        true => IpamConfig { subnet: pool.subnet.clone(), ..IpamConfig::default() },
+        false => pool.clone(),
     }
 }

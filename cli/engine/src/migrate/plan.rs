@@ -33,7 +33,7 @@ pub enum Part {
     Images,
     /// Volumes.
     Volumes,
-    /// Networks of this machine.
+    /// Local networks.
     Networks,
     /// Standalone containers.
     Containers,
@@ -46,8 +46,8 @@ impl Part {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    pub fn read(word: &str) -> Result<Self> {
-        Ok(match word {
+    pub fn read(name: &str) -> Result<Self> {
+        Ok(match name {
             "images" => Self::Images,
             "volumes" => Self::Volumes,
             "networks" => Self::Networks,
@@ -55,7 +55,7 @@ impl Part {
             "swarm" => Self::Swarm,
             _ => {
                 return Err(Error::bad_argument(format!(
-                    "cannot migrate {word:?}: use images, volumes, networks, containers or swarm"
+                    "cannot migrate {name:?}: use images, volumes, networks, containers or swarm"
                 )));
             }
         })
@@ -65,10 +65,10 @@ impl Part {
 /// How volumes are migrated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum VolumeMode {
-    /// Their files are copied.
+    /// The volumes' files are copied.
     #[default]
     Copy,
-    /// Their files stay where docker has them, and are mounted from there.
+    /// The volumes' files stay in Docker's data root, and are bind-mounted from there.
     Reference,
 }
 
@@ -77,11 +77,11 @@ impl VolumeMode {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`].
-    pub fn read(word: &str) -> Result<Self> {
-        match word {
+    pub fn read(name: &str) -> Result<Self> {
+        match name {
             "copy" => Ok(Self::Copy),
             "reference" => Ok(Self::Reference),
-            _ => Err(Error::bad_argument(format!("invalid volume mode {word:?}: use copy or reference"))),
+            _ => Err(Error::bad_argument(format!("invalid volume mode {name:?}: use copy or reference"))),
         }
     }
 }
@@ -106,7 +106,7 @@ pub enum Kind {
     Image,
     /// A volume.
     Volume,
-    /// A network, of this machine or of the swarm.
+    /// A local or swarm network.
     Network,
     /// A container.
     Container,
@@ -163,7 +163,7 @@ impl MigrationAction {
 pub struct Item {
     /// The object's kind.
     pub kind: Kind,
-    /// What docker calls it.
+    /// The object's name in Docker.
     pub name: String,
     /// The planned action.
     pub fate: MigrationAction,
@@ -179,7 +179,7 @@ pub(super) enum MigrationWork {
     Image(Vec<String>, Vec<Reference>),
     /// Additional names for a local image.
     Names(String, Vec<Reference>),
-    /// A volume whose files are elsewhere.
+    /// Creates a volume that mounts existing files, without copying them.
     Volume(Box<volume::CreateRequest>),
     /// A volume with files that are copied.
     Files(VolumeCopy),
@@ -209,7 +209,7 @@ pub(super) struct ContainerCreation {
     pub(super) image: Image,
     /// The volumes that must exist first.
     pub(super) volumes: Vec<String>,
-    /// Whether it is started.
+    /// Whether the migration starts the container.
     pub(super) starts: bool,
 }
 
@@ -221,7 +221,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// What is to be done, step by step.
+    /// The items that need work, grouped into steps.
     pub fn steps(&self) -> Vec<Vec<&Item>> {
         let mut steps: Vec<Vec<&Item>> = Vec::new();
         let is_image = |item: &Item| matches!(item.work, Some(MigrationWork::Image(..)));
@@ -241,8 +241,8 @@ impl Plan {
     /// Marks the containers for which `refuse` returns a reason as not migrated.
     pub(super) fn reject_containers(mut self, refuse: impl Fn(&CreateContainer) -> Option<String>) -> Self {
         for item in &mut self.items {
-            let Some(MigrationWork::Container(making)) = &item.work else { continue };
-            if let Some(reason) = refuse(&making.request) {
+            let Some(MigrationWork::Container(creation)) = &item.work else { continue };
+            if let Some(reason) = refuse(&creation.request) {
                 *item = Item::not_migrated(item.kind, &item.name, reason);
             }
         }
@@ -252,8 +252,8 @@ impl Plan {
 
 impl Item {
     /// An item that is only reported and needs no work.
-    pub fn without_work(kind: Kind, name: &str, fate: MigrationAction, note: &str) -> Self {
-        Self { kind, name: name.to_owned(), fate, note: note.to_owned(), work: None }
+    pub fn without_work(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Self {
+        Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None }
     }
 
     pub(super) fn already_present(kind: Kind, name: &str) -> Self {
@@ -273,47 +273,51 @@ impl Item {
     }
 }
 
-/// Plans the migration of every object in `there`.
-pub(super) fn build_migration_plan(there: &DockerInventory, here: &LocalInventory, wishes: &MigrationOptions) -> Plan {
-    let mut planner = Planner { there, here, wishes, items: Vec::new() };
-    let is_wished = |part| wishes.only.is_empty() || wishes.only.contains(&part);
-    if is_wished(Part::Images) {
-        planner.items.extend(there.images.iter().map(|image| planner.plan_image(image)).collect::<Vec<_>>());
+/// Plans the migration of every object in `docker`.
+pub(super) fn build_migration_plan(
+    docker: &DockerInventory,
+    local: &LocalInventory,
+    options: &MigrationOptions,
+) -> Plan {
+    let mut planner = Planner { docker, local, options, items: Vec::new() };
+    let is_selected = |part| options.only.is_empty() || options.only.contains(&part);
+    if is_selected(Part::Images) {
+        planner.items.extend(docker.images.iter().map(|image| planner.plan_image(image)).collect::<Vec<_>>());
     }
-    if is_wished(Part::Volumes) {
-        planner.items.extend(there.volumes.iter().map(|volume| planner.plan_volume(volume)).collect::<Vec<_>>());
+    if is_selected(Part::Volumes) {
+        planner.items.extend(docker.volumes.iter().map(|volume| planner.plan_volume(volume)).collect::<Vec<_>>());
     }
-    if is_wished(Part::Networks) {
-        let own = there
+    if is_selected(Part::Networks) {
+        let user_networks = docker
             .networks
             .iter()
             .filter(|network| !networks::is_builtin(network) && !networks::is_swarm_scoped(network));
-        // Others may take their settings from them.
-        let (settings, others): (Vec<&Network>, Vec<&Network>) = own.partition(|network| network.config_only);
+        // Config-only networks come first, because other networks may take their settings from them.
+        let (settings, others): (Vec<&Network>, Vec<&Network>) = user_networks.partition(|network| network.config_only);
         planner.items.extend(
             settings.into_iter().chain(others).map(|network| planner.plan_network(network)).collect::<Vec<_>>(),
         );
     }
-    if is_wished(Part::Swarm) {
+    if is_selected(Part::Swarm) {
         planner.plan_swarm_resources();
     }
-    if is_wished(Part::Containers) {
-        for container in containers::sort_by_dependencies(there) {
+    if is_selected(Part::Containers) {
+        for container in containers::sort_by_dependencies(docker) {
             let item = planner.plan_container(container);
             planner.items.push(item);
         }
     }
-    if is_wished(Part::Swarm) {
+    if is_selected(Part::Swarm) {
         planner.plan_services();
     }
     Plan { items: planner.items }
 }
 
-/// A plan that is being made.
+/// Builds a migration plan.
 pub(super) struct Planner<'a> {
-    pub(super) there: &'a DockerInventory,
-    pub(super) here: &'a LocalInventory,
-    pub(super) wishes: &'a MigrationOptions,
+    pub(super) docker: &'a DockerInventory,
+    pub(super) local: &'a LocalInventory,
+    pub(super) options: &'a MigrationOptions,
     pub(super) items: Vec<Item>,
 }
 
@@ -326,10 +330,10 @@ impl Planner<'_> {
 
     /// The first of these volumes that exists in Docker but would be missing after the migration.
     pub(super) fn find_missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
-        let is_theirs = |name: &str| self.there.volumes.iter().any(|volume| volume.name == name);
+        let is_theirs = |name: &str| self.docker.volumes.iter().any(|volume| volume.name == name);
         names.find(|name| {
             is_theirs(name)
-                && !self.will_exist_after_migration(Kind::Volume, name, self.here.volumes.contains_key(*name))
+                && !self.will_exist_after_migration(Kind::Volume, name, self.local.volumes.contains_key(*name))
         })
     }
 
@@ -337,37 +341,38 @@ impl Planner<'_> {
         self.will_exist_after_migration(
             Kind::Network,
             name,
-            self.here.networks.iter().any(|network| network.name == name),
+            self.local.networks.iter().any(|network| network.name == name),
         )
     }
 
     fn plan_image(&self, image: &Image) -> Item {
-        let (shown, ours) = (image.display_name(), &self.here.images);
-        let is_taken =
-            |name: &Reference| ours.iter().any(|other| other.names.contains(name) && !other.is_same_image(image));
-        let (taken, free): (Vec<Reference>, Vec<Reference>) = image.names.iter().cloned().partition(is_taken);
-        let is_used = self.there.containers.iter().any(|container| image.ids.contains(&container.image));
-        let item = match ours.iter().find(|other| other.is_same_image(image)) {
+        let (display_name, local_images) = (image.display_name(), &self.local.images);
+        let is_taken = |name: &Reference| {
+            local_images.iter().any(|other| other.names.contains(name) && !other.is_same_image(image))
+        };
+        let (conflicting, free): (Vec<Reference>, Vec<Reference>) = image.names.iter().cloned().partition(is_taken);
+        let is_used = self.docker.containers.iter().any(|container| image.ids.contains(&container.image));
+        let item = match local_images.iter().find(|other| other.is_same_image(image)) {
             Some(found) => {
                 let new: Vec<Reference> = free.into_iter().filter(|name| !found.names.contains(name)).collect();
                 match new.is_empty() {
-                    true => Item::already_present(Kind::Image, &shown),
+                    true => Item::already_present(Kind::Image, &display_name),
                     false => {
                         let id = found.ids.first().cloned().unwrap_or_default();
-                        Item::to_create(Kind::Image, &shown, MigrationWork::Names(id, new))
+                        Item::to_create(Kind::Image, &display_name, MigrationWork::Names(id, new))
                     }
                 }
             }
             None if image.names.is_empty() && !is_used => {
-                return Item::not_migrated(Kind::Image, &shown, "it has no name, and no container uses it");
+                return Item::not_migrated(Kind::Image, &display_name, "it has no name, and no container uses it");
             }
             None => {
-                let named: Vec<String> = image.names.iter().map(Reference::familiar_reference).collect();
-                let asked = if named.is_empty() { vec![shown.clone()] } else { named };
-                Item::to_create(Kind::Image, &shown, MigrationWork::Image(asked, free))
+                let tags: Vec<String> = image.names.iter().map(Reference::familiar_reference).collect();
+                let export_names = if tags.is_empty() { vec![display_name.clone()] } else { tags };
+                Item::to_create(Kind::Image, &display_name, MigrationWork::Image(export_names, free))
             }
         };
-        match taken.as_slice() {
+        match conflicting.as_slice() {
             [] => item,
             names => {
                 let names = names.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", ");
@@ -377,16 +382,18 @@ impl Planner<'_> {
     }
 
     fn plan_volume(&self, volume: &Volume) -> Item {
+        // Only a local volume without driver options is copied. A running container could change its files during the copy, so that needs
+        // `--live`.
         let (name, kind) = (volume.name.as_str(), Kind::Volume);
         let labels = volume.labels.clone().unwrap_or_default();
         let options = volume.options.clone().unwrap_or_default();
         let anonymous = is_id(name) || labels.contains_key(ANONYMOUS_LABEL);
         let mut users = self
-            .there
+            .docker
             .containers
             .iter()
             .filter(|other| containers::mounted_volume_names(other).any(|used| used == name));
-        if self.here.volumes.contains_key(name) {
+        if self.local.volumes.contains_key(name) {
             return Item::already_present(kind, name);
         }
         if volume.driver != "local" {
@@ -412,58 +419,58 @@ impl Planner<'_> {
         if !options.is_empty() {
             return Item::to_create(kind, name, request(options));
         }
-        let place = &volume.mountpoint;
-        if !self.here.directories.contains(place) {
+        let path = &volume.mountpoint;
+        if !self.local.directories.contains(path) {
             return Item::not_migrated(
                 kind,
                 name,
-                format!("its files are at {place}, which is not a directory that skep can access"),
+                format!("its files are at {path}, which is not a directory that skep can access"),
             );
         }
-        if self.wishes.volumes == VolumeMode::Reference {
-            let options = [("type", "none"), ("o", "bind"), ("device", place.as_str())];
+        if self.options.volumes == VolumeMode::Reference {
+            let options = [("type", "none"), ("o", "bind"), ("device", path.as_str())];
             let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            return Item::to_create(kind, name, request(options)).with_note(format!("its files stay at {place}"));
+            return Item::to_create(kind, name, request(options)).with_note(format!("its files stay at {path}"));
         }
         match users.find(|container| container.state.running) {
-            Some(user) if !self.wishes.live => {
+            Some(user) if !self.options.live => {
                 let (user, stop) = (containers::container_name(user), containers::docker_stop_command(user));
-                let words = format!("container {user} writes into it: {stop}, or copy it as it is with --live");
-                Item::not_migrated(kind, name, words)
+                let reason = format!("container {user} writes into it: {stop}, or copy it as it is with --live");
+                Item::not_migrated(kind, name, reason)
             }
             _ => Item::to_create(
                 kind,
                 name,
-                MigrationWork::Files(VolumeCopy { from: PathBuf::from(place), labels, anonymous }),
+                MigrationWork::Files(VolumeCopy { from: PathBuf::from(path), labels, anonymous }),
             ),
         }
     }
 
     pub(super) fn plan_network(&self, network: &Network) -> Item {
         let (name, kind) = (network.name.as_str(), Kind::Network);
-        if self.here.networks.iter().any(|other| other.name == name) {
+        if self.local.networks.iter().any(|other| other.name == name) {
             return Item::already_present(kind, name);
         }
         if !networks::is_driver_supported(network) {
             let driver = &network.driver;
-            let words = format!("its driver is {driver}: skep has bridge, macvlan, ipvlan and overlay");
-            return Item::not_migrated(kind, name, words);
+            let reason = format!("its driver is {driver}: skep has bridge, macvlan, ipvlan and overlay");
+            return Item::not_migrated(kind, name, reason);
         }
         let overlapping =
-            networks::find_overlapping_subnet(network, self.here).filter(|_| !networks::is_swarm_scoped(network));
+            networks::find_overlapping_subnet(network, self.local).filter(|_| !networks::is_swarm_scoped(network));
         if let Some((other, subnet)) = overlapping {
-            let words = format!(
+            let reason = format!(
                 "its subnet overlaps with network {other} ({subnet}): create it with another subnet using skep \
                  network create, and its containers will be attached to that"
             );
-            return Item::not_migrated(kind, name, words);
+            return Item::not_migrated(kind, name, reason);
         }
         let item = Item::to_create(
             kind,
             name,
-            MigrationWork::Network(Box::new(networks::to_create_request(network, self.here))),
+            MigrationWork::Network(Box::new(networks::to_create_request(network, self.local))),
         );
-        match networks::find_conflicting_bridge(network, self.here) {
+        match networks::find_conflicting_bridge(network, self.local) {
             Some(bridge) => item.with_note(format!(
                 "docker has the same addresses at {bridge}: docker network rm {name} before a container is started on it here"
             )),
@@ -474,7 +481,7 @@ impl Planner<'_> {
     fn plan_container(&self, container: &Container) -> Item {
         let (name, kind) = (containers::container_name(container), Kind::Container);
         let (starts, reason) = self.decide_container_start(container);
-        match self.here.containers.get(name).map(String::as_str) {
+        match self.local.containers.get(name).map(String::as_str) {
             Some("created") if starts => {
                 return Item::to_create(kind, name, MigrationWork::Start).with_note("it is here, and is started");
             }
@@ -482,15 +489,15 @@ impl Planner<'_> {
             Some(_) => return Item::already_present(kind, name),
             None => {}
         }
-        let image = self.there.images.iter().find(|image| image.ids.contains(&container.image)).cloned();
+        let image = self.docker.images.iter().find(|image| image.ids.contains(&container.image)).cloned();
         let image = image.unwrap_or_else(|| Image { ids: vec![container.image.clone()], names: Vec::new() });
         if !self.will_exist_after_migration(
             Kind::Image,
             &image.display_name(),
-            self.here.images.iter().any(|other| other.is_same_image(&image)),
+            self.local.images.iter().any(|other| other.is_same_image(&image)),
         ) {
-            let words = format!("its image {} is missing and will not be migrated", container.config.image);
-            return Item::not_migrated(kind, name, words);
+            let message = format!("its image {} is missing and will not be migrated", container.config.image);
+            return Item::not_migrated(kind, name, message);
         }
         if let Some(volume) = self.find_missing_volume(containers::mounted_volume_names(container)) {
             return Item::not_migrated(kind, name, format!("its volume {volume} is missing and will not be migrated"));
@@ -504,13 +511,13 @@ impl Planner<'_> {
                 format!("its network {network} is missing and will not be migrated"),
             );
         }
-        let making = ContainerCreation {
-            request: Box::new(containers::to_create_request(container, self.there)),
+        let creation = ContainerCreation {
+            request: Box::new(containers::to_create_request(container, self.docker)),
             image,
             volumes: containers::mounted_volume_names(container).map(str::to_owned).collect(),
             starts,
         };
-        Item::to_create(kind, name, MigrationWork::Container(making)).with_note(reason)
+        Item::to_create(kind, name, MigrationWork::Container(creation)).with_note(reason)
     }
 
     /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
@@ -518,13 +525,13 @@ impl Planner<'_> {
     /// copy.
     fn decide_container_start(&self, container: &Container) -> (bool, String) {
         let name = containers::container_name(container);
-        if !self.wishes.start {
+        if !self.options.start {
             return (false, String::new());
         }
         if container.state.running {
             let has_copies = containers::mounted_volume_names(container).any(|volume| self.is_volume_copied(volume));
-            let then = if has_copies { "run this again".to_owned() } else { format!("skep start {name}") };
-            return (false, format!("docker runs it: docker stop {name}, then {then}"));
+            let next_step = if has_copies { "run this again".to_owned() } else { format!("skep start {name}") };
+            return (false, format!("docker runs it: docker stop {name}, then {next_step}"));
         }
         if let Some(reason) =
             containers::mounted_volume_names(container).find_map(|volume| self.volume_in_use_reason(volume))
@@ -534,15 +541,15 @@ impl Planner<'_> {
         if let Some(volume) =
             containers::mounted_volume_names(container).find(|volume| self.is_volume_copy_stale(volume))
         {
-            let words = format!(
+            let note = format!(
                 "docker has used volume {volume} since it was copied: skep rm {name}, skep volume rm {volume}, then run this \
                  again"
             );
-            return (false, words);
+            return (false, note);
         }
         let is_held = |name: &&str| {
-            let mut own = self.there.networks.iter().filter(|network| network.name == *name);
-            own.any(|network| networks::find_conflicting_bridge(network, self.here).is_some())
+            let mut matching = self.docker.networks.iter().filter(|network| network.name == *name);
+            matching.any(|network| networks::find_conflicting_bridge(network, self.local).is_some())
         };
         match containers::user_network_names(container).find(is_held) {
             Some(network) => {
@@ -554,10 +561,11 @@ impl Planner<'_> {
 
     /// Whether a volume has, or will get, a local copy of its files.
     fn is_volume_copied(&self, volume: &str) -> bool {
-        let has_options = |known: &Volume| known.options.as_ref().is_some_and(|options| !options.is_empty());
-        let is_elsewhere = self.there.volumes.iter().any(|known| known.name == volume && has_options(known));
-        let is_to_be = self.wishes.volumes == VolumeMode::Copy && !is_elsewhere;
-        self.here.volumes.get(volume).map_or(is_to_be, Option::is_some)
+        let has_options = |candidate: &Volume| candidate.options.as_ref().is_some_and(|options| !options.is_empty());
+        let is_elsewhere =
+            self.docker.volumes.iter().any(|candidate| candidate.name == volume && has_options(candidate));
+        let is_to_be = self.options.volumes == VolumeMode::Copy && !is_elsewhere;
+        self.local.volumes.get(volume).map_or(is_to_be, Option::is_some)
     }
 
     /// The reason not to start anything on a volume's copy, if a running Docker container still uses the original.
@@ -565,16 +573,16 @@ impl Planner<'_> {
         let is_user = |other: &&Container| {
             other.state.running && containers::mounted_volume_names(other).any(|used| used == volume)
         };
-        let user = self.there.containers.iter().find(is_user).filter(|_| self.is_volume_copied(volume))?;
+        let user = self.docker.containers.iter().find(is_user).filter(|_| self.is_volume_copied(volume))?;
         let (user, stop) = (containers::container_name(user), containers::docker_stop_command(user));
         Some(format!("docker runs {user}, which uses volume {volume}: {stop}, then run this again"))
     }
 
-    /// Whether a container of docker's may have written into a volume after that was copied.
+    /// Whether a Docker container may have written to a volume after it was copied.
     pub(super) fn is_volume_copy_stale(&self, volume: &str) -> bool {
-        let Some(copied) = self.here.volumes.get(volume).copied().flatten() else { return false };
+        let Some(copied) = self.local.volumes.get(volume).copied().flatten() else { return false };
         let is_user = |container: &&Container| containers::mounted_volume_names(container).any(|used| used == volume);
-        let mut users = self.there.containers.iter().filter(is_user);
+        let mut users = self.docker.containers.iter().filter(is_user);
         users.any(|container| containers::finished_at(container).is_some_and(|ended| ended > copied))
     }
 }

@@ -17,10 +17,10 @@ const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init 
 impl Planner<'_> {
     /// Plans what services depend on: networks, configs, secrets and node labels.
     pub(super) fn plan_swarm_resources(&mut self) {
-        let (there, here) = (self.there, self.here);
-        let of_swarm = there.networks.iter().filter(|network| networks::is_swarm_scoped(network));
+        let (docker, local) = (self.docker, self.local);
+        let of_swarm = docker.networks.iter().filter(|network| networks::is_swarm_scoped(network));
         for network in of_swarm.filter(|network| !networks::is_builtin(network)) {
-            let item = match &there.swarm {
+            let item = match &docker.swarm {
                 Some(_) => self.plan_network(network),
                 None => Item::not_migrated(
                     Kind::Network,
@@ -31,10 +31,10 @@ impl Planner<'_> {
             self.push_swarm_item(item);
         }
         let (empty, none) = (LocalSwarmInventory::default(), DockerSwarmInventory::default());
-        let ours = here.swarm.as_ref().unwrap_or(&empty);
-        let theirs = there.swarm.as_ref().unwrap_or(&none);
+        let local_swarm = local.swarm.as_ref().unwrap_or(&empty);
+        let theirs = docker.swarm.as_ref().unwrap_or(&none);
         for config in &theirs.configs {
-            self.push_swarm_item(match ours.configs.contains(config.name()) {
+            self.push_swarm_item(match local_swarm.configs.contains(config.name()) {
                 true => Item::already_present(Kind::Config, config.name()),
                 false => Item::to_create(
                     Kind::Config,
@@ -44,22 +44,22 @@ impl Planner<'_> {
             });
         }
         for secret in &theirs.secrets {
-            self.push_swarm_item(match ours.secrets.contains(secret.name()) {
+            self.push_swarm_item(match local_swarm.secrets.contains(secret.name()) {
                 true => Item::already_present(Kind::Secret, secret.name()),
                 false => Item::not_migrated(Kind::Secret, secret.name(), secret_create_hint(secret)),
             });
         }
         for node in &theirs.nodes {
-            if let Some(item) = plan_node_labels(node, ours) {
+            if let Some(item) = plan_node_labels(node, local_swarm) {
                 self.push_swarm_item(item);
             }
         }
     }
 
-    /// Services: last, as their tasks may start at once.
+    /// Plans the services. They come last, because their tasks may start at once.
     pub(super) fn plan_services(&mut self) {
-        let there = self.there;
-        for service in there.swarm.iter().flat_map(|swarm| &swarm.services) {
+        let docker = self.docker;
+        for service in docker.swarm.iter().flat_map(|swarm| &swarm.services) {
             let item = self.plan_service(service);
             self.push_swarm_item(item);
         }
@@ -68,7 +68,7 @@ impl Planner<'_> {
     /// Adds an item; without a local swarm, it is marked as not migrated.
     fn push_swarm_item(&mut self, item: Item) {
         self.items.push(match item.fate {
-            MigrationAction::Comes if self.here.swarm.is_none() => {
+            MigrationAction::Comes if self.local.swarm.is_none() => {
                 Item::not_migrated(item.kind, &item.name, NO_MANAGER)
             }
             _ => item,
@@ -77,7 +77,7 @@ impl Planner<'_> {
 
     fn plan_service(&self, service: &Service) -> Item {
         let (name, kind) = (service.name(), Kind::Service);
-        if self.here.swarm.as_ref().is_some_and(|ours| ours.services.contains(name)) {
+        if self.local.swarm.as_ref().is_some_and(|ours| ours.services.contains(name)) {
             return Item::already_present(kind, name);
         }
         let mut spec = service.spec.clone();
@@ -86,23 +86,23 @@ impl Planner<'_> {
         let secrets = container.secrets.iter_mut().flatten();
         secrets.chain(container.configs.iter_mut().flatten()).for_each(clear_secret_and_config_ids);
         let mounts = container.mounts.iter().flatten().filter(|mount| mount.kind == "volume");
-        // Others are on other nodes, or new each time.
-        let is_theirs = |name: &String| self.there.volumes.iter().any(|volume| volume.name == *name);
-        let volumes: Vec<String> = mounts.map(|mount| mount.source.clone()).filter(is_theirs).collect();
+        // Volumes that this Docker host lacks are on other nodes, or are created for each task.
+        let exists_in_docker = |name: &String| self.docker.volumes.iter().any(|volume| volume.name == *name);
+        let volumes: Vec<String> = mounts.map(|mount| mount.source.clone()).filter(exists_in_docker).collect();
         if let Some(reason) = self.find_missing_dependency(&spec, &volumes) {
             return Item::not_migrated(kind, name, reason);
         }
-        if let Some(volume) = volumes.iter().find(|volume| self.wishes.start && self.is_volume_copy_stale(volume)) {
-            let words = format!(
+        if let Some(volume) = volumes.iter().find(|volume| self.options.start && self.is_volume_copy_stale(volume)) {
+            let message = format!(
                 "docker has used volume {volume} since it was copied: skep volume rm {volume}, then run this again"
             );
-            return Item::not_migrated(kind, name, words);
+            return Item::not_migrated(kind, name, message);
         }
         let note = match self.plan_replica_count(service, &mut spec) {
             Ok(note) => note,
             Err(reason) => return Item::not_migrated(kind, name, reason),
         };
-        let mut used = volumes.iter().filter(|_| self.wishes.start);
+        let mut used = volumes.iter().filter(|_| self.options.start);
         if let Some(reason) = used.find_map(|volume| self.volume_in_use_reason(volume)) {
             return Item::not_migrated(kind, name, reason);
         }
@@ -117,7 +117,7 @@ impl Planner<'_> {
         let attachments = spec.task_template.networks.iter_mut().flatten();
         let attachments = attachments.chain(spec.networks.iter_mut().flatten());
         for NetworkAttachmentConfig { target, .. } in attachments {
-            let found = self.there.networks.iter().find(|network| target.as_ref() == Some(&network.id));
+            let found = self.docker.networks.iter().find(|network| target.as_ref() == Some(&network.id));
             if let Some(network) = found {
                 *target = Some(network.name.clone());
             }
@@ -126,7 +126,7 @@ impl Planner<'_> {
 
     /// A dependency of the service that would be missing after the migration.
     fn find_missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
-        let missing = |what: &str, name: &str| format!("its {what} {name} is missing and will not be migrated");
+        let missing = |noun: &str, name: &str| format!("its {noun} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
         let mut networks = attachments.filter_map(|attachment| attachment.target.as_deref());
         if let Some(network) =
@@ -139,7 +139,7 @@ impl Planner<'_> {
         }
         let secrets = spec.task_template.container_spec.iter().flat_map(|container| container.secrets.iter().flatten());
         let mut secrets = secrets.filter_map(|secret| secret.secret_name.as_deref());
-        let is_here = |name: &str| self.here.swarm.as_ref().is_some_and(|ours| ours.secrets.contains(name));
+        let is_here = |name: &str| self.local.swarm.as_ref().is_some_and(|ours| ours.secrets.contains(name));
         secrets.find(|name| !is_here(name)).map(|secret| missing("secret", secret))
     }
 
@@ -155,7 +155,7 @@ impl Planner<'_> {
             return Err(job_rerun_hint(name, spec));
         }
         let Some(mode) = &mut spec.mode.replicated else {
-            return match self.wishes.start {
+            return match self.options.start {
                 true if runs => Err(global_service_hint(name)),
                 true => Ok(String::new()),
                 false => Err("its tasks would start at once: add --start".to_owned()),
@@ -163,14 +163,14 @@ impl Planner<'_> {
         };
         // If the user scaled it down for the migration, use the previous replica count.
         let before = service.previous_spec.as_ref().and_then(|before| before.mode.replicated.as_ref()?.replicas);
-        let wanted = mode.replicas.filter(|replicas| *replicas > 0).or(before).or(mode.replicas).unwrap_or(1);
-        if wanted == 0 || self.wishes.start && !runs {
-            mode.replicas = Some(wanted);
+        let desired = mode.replicas.filter(|replicas| *replicas > 0).or(before).or(mode.replicas).unwrap_or(1);
+        if desired == 0 || self.options.start && !runs {
+            mode.replicas = Some(desired);
             return Ok(String::new());
         }
         mode.replicas = Some(0);
         let first = if runs { format!("docker service scale {name}=0, then ") } else { String::new() };
-        Ok(format!("without tasks: {first}skep service scale {name}={wanted}"))
+        Ok(format!("without tasks: {first}skep service scale {name}={desired}"))
     }
 }
 
@@ -213,24 +213,24 @@ fn global_service_hint(name: &str) -> String {
 }
 
 /// Plans the migration of a Docker node's labels, if it has any.
-fn plan_node_labels(node: &Node, ours: &LocalSwarmInventory) -> Option<Item> {
-    let given: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
+fn plan_node_labels(node: &Node, local_swarm: &LocalSwarmInventory) -> Option<Item> {
+    let docker_labels: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
     let name = node.hostname();
-    let Some(found) = ours.nodes.iter().find(|other| other.hostname() == name) else {
+    let Some(found) = local_swarm.nodes.iter().find(|other| other.hostname() == name) else {
         return Some(Item::not_migrated(
             Kind::Node,
             name,
             "it has labels, and is not in this swarm: skep swarm join, then run this again",
         ));
     };
-    let has =
+    let has_label =
         |(key, value): (&String, &String)| found.spec.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value);
-    Some(match given.iter().all(has) {
+    Some(match docker_labels.iter().all(has_label) {
         true => Item::already_present(Kind::Node, name),
         false => {
-            let shown: Vec<String> = given.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            Item::to_create(Kind::Node, name, MigrationWork::Labels(given))
-                .with_note(format!("gets labels: {}", shown.join(", ")))
+            let formatted: Vec<String> = docker_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            Item::to_create(Kind::Node, name, MigrationWork::Labels(docker_labels))
+                .with_note(format!("gets labels: {}", formatted.join(", ")))
         }
     })
 }

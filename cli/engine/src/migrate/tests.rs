@@ -1,4 +1,4 @@
-//! Plans for what docker 20.10 has answered (`cli/engine/tests/fixtures`).
+//! Tests migration plans against recorded responses of Docker 20.10 (`cli/engine/tests/fixtures`).
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::collections::BTreeSet;
@@ -29,15 +29,15 @@ fn read<T: DeserializeOwned>(text: &str) -> T {
     serde_json::from_str(text).unwrap()
 }
 
-/// A docker with four containers, of which two run.
-fn there() -> DockerInventory {
+/// A Docker inventory with four containers, two of which are running.
+fn docker_inventory() -> DockerInventory {
     let volumes: List = answer!("volume-list");
     let images = [Image {
         ids: vec!["sha256:5b27e7e646b359b6e085ffb1cc273118af402dfb26db2731d0dd5a9a15baf288".to_owned()],
         names: vec!["bb:1".parse().unwrap()],
     }];
     DockerInventory {
-        machine: "host1".to_owned(),
+        hostname: "host1".to_owned(),
         images: images.into(),
         volumes: volumes.volumes,
         networks: answer!("network-list"),
@@ -51,17 +51,17 @@ fn there() -> DockerInventory {
     }
 }
 
-/// A node on the same machine, without anything.
-fn empty(there: &DockerInventory) -> LocalInventory {
+/// The inventory of an empty skep node on the same host.
+fn empty(docker: &DockerInventory) -> LocalInventory {
     LocalInventory {
-        directories: there.volumes.iter().map(|volume| volume.mountpoint.clone()).collect(),
+        directories: docker.volumes.iter().map(|volume| volume.mountpoint.clone()).collect(),
         ..LocalInventory::default()
     }
 }
 
-/// The things of a kind, as short as they can be told: `+` for what comes, `=` for what is here, `-` for what stays.
-fn told(plan: &Plan, kind: Kind) -> Vec<String> {
-    let sign = |fate| match fate {
+/// Summarises the plan's items of one kind: `+` is migrated, `=` already exists, and `-` is not migrated.
+fn plan_lines(plan: &Plan, kind: Kind) -> Vec<String> {
+    let sign = |action| match action {
         MigrationAction::Comes => '+',
         MigrationAction::Here => '=',
         MigrationAction::Stays => '-',
@@ -75,109 +75,118 @@ fn found<'a>(plan: &'a Plan, name: &str) -> &'a Item {
 }
 
 #[test]
-fn what_is_written_into_stays_with_whoever_needs_it() {
-    let there = there();
-    let here = empty(&there);
-    let made = build_migration_plan(&there, &here, &MigrationOptions::default());
-    assert_eq!(told(&made, Kind::Image), ["+bb:1"]);
-    assert_eq!(told(&made, Kind::Volume), ["-vol1", "-7fc15f30", "-8a12163e", "+ffc13c02", "+76893102"]);
-    assert_eq!(told(&made, Kind::Network), ["+mynet", "+plain"]);
-    assert_eq!(told(&made, Kind::Container), ["-c1", "-c2", "+c3", "+c4"]);
-    assert!(found(&made, "vol1").note.contains("docker stop c2"), "{}", found(&made, "vol1").note);
+fn migration_skips_volumes_in_use_and_their_containers_by_default() {
+    let docker = docker_inventory();
+    let local = empty(&docker);
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions::default());
+    assert_eq!(plan_lines(&plan, Kind::Image), ["+bb:1"]);
+    assert_eq!(plan_lines(&plan, Kind::Volume), ["-vol1", "-7fc15f30", "-8a12163e", "+ffc13c02", "+76893102"]);
+    assert_eq!(plan_lines(&plan, Kind::Network), ["+mynet", "+plain"]);
+    assert_eq!(plan_lines(&plan, Kind::Container), ["-c1", "-c2", "+c3", "+c4"]);
+    assert!(found(&plan, "vol1").note.contains("docker stop c2"), "{}", found(&plan, "vol1").note);
 
     let all = ["+c1", "+c2", "+c3", "+c4"];
-    let live = build_migration_plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
-    assert_eq!(told(&live, Kind::Container), all);
-    let wishes = MigrationOptions { volumes: VolumeMode::Reference, ..MigrationOptions::default() };
-    let reference = build_migration_plan(&there, &here, &wishes);
-    assert_eq!(told(&reference, Kind::Container), all);
+    let live = build_migration_plan(&docker, &local, &MigrationOptions { live: true, ..MigrationOptions::default() });
+    assert_eq!(plan_lines(&live, Kind::Container), all);
+    let options = MigrationOptions { volumes: VolumeMode::Reference, ..MigrationOptions::default() };
+    let reference = build_migration_plan(&docker, &local, &options);
+    assert_eq!(plan_lines(&reference, Kind::Container), all);
     let Some(MigrationWork::Volume(request)) = &found(&reference, "vol1").work else { panic!("vol1 is copied") };
     assert_eq!(request.driver_opts.as_ref().unwrap()["device"], "/var/lib/docker/volumes/vol1/_data");
 
-    // Whose volumes were not asked for would begin with empty ones.
-    let wishes =
+    // Containers are skipped if volumes are not migrated, because they would start with empty volumes.
+    let options =
         MigrationOptions { only: vec![Part::Images, Part::Containers], live: true, ..MigrationOptions::default() };
-    assert_eq!(told(&build_migration_plan(&there, &here, &wishes), Kind::Container), ["-c1", "-c2", "-c3", "-c4"]);
+    assert_eq!(
+        plan_lines(&build_migration_plan(&docker, &local, &options), Kind::Container),
+        ["-c1", "-c2", "-c3", "-c4"]
+    );
 }
 
 #[test]
-fn what_is_here_stays_as_it_is() {
-    let there = there();
-    let here = LocalInventory {
-        images: there.images.clone(),
-        volumes: there.volumes.iter().map(|volume| (volume.name.clone(), None)).collect(),
-        networks: there.networks.clone(),
+fn migration_leaves_existing_local_objects_unchanged() {
+    let docker = docker_inventory();
+    let local = LocalInventory {
+        images: docker.images.clone(),
+        volumes: docker.volumes.iter().map(|volume| (volume.name.clone(), None)).collect(),
+        networks: docker.networks.clone(),
         containers: ["c1", "c2", "c3", "c4"].map(|name| (name.to_owned(), "exited".to_owned())).into(),
-        ..empty(&there)
+        ..empty(&docker)
     };
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert!(made.items.iter().all(|item| item.fate == MigrationAction::Here) && made.steps().is_empty(), "{made:?}");
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert!(plan.items.iter().all(|item| item.fate == MigrationAction::Here) && plan.steps().is_empty(), "{plan:?}");
 
-    // A run was killed between a container and its start.
+    // An earlier migration was killed after it created a container and before it started it.
     let containers = [("c3".to_owned(), "created".to_owned())].into();
-    let here = LocalInventory { containers, ..here };
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert!(matches!(found(&made, "c3").work, Some(MigrationWork::Start)));
-    assert_eq!(told(&made, Kind::Container), ["+c1", "+c2", "+c3", "+c4"]);
+    let local = LocalInventory { containers, ..local };
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert!(matches!(found(&plan, "c3").work, Some(MigrationWork::Start)));
+    assert_eq!(plan_lines(&plan, Kind::Container), ["+c1", "+c2", "+c3", "+c4"]);
 }
 
 #[test]
-fn no_container_goes_on_from_files_that_docker_has_changed_since() {
-    let there = there();
-    // Of c4, which has ended at 19:17.
+fn migration_starts_no_container_on_a_stale_volume_copy() {
+    let docker = docker_inventory();
+    // The volume of container c4, which exited at 19:17.
     let volume = "7689310210e1bd0bb527c079efff8a41bcd52823b5f934e9affd19260a11d10b";
     for (copied, is_started) in
         [(Some("2026-11-27T19:00:00Z"), false), (Some("2026-11-27T20:00:00Z"), true), (None, true)]
     {
         let copied = copied.map(|time| time.parse::<Timestamp>().unwrap());
-        let here = LocalInventory { volumes: [(volume.to_owned(), copied)].into(), ..empty(&there) };
-        let wishes = MigrationOptions { start: true, live: true, ..MigrationOptions::default() };
-        let made = build_migration_plan(&there, &here, &wishes);
-        let item = found(&made, "c4");
-        let Some(MigrationWork::Container(making)) = &item.work else { panic!("{item:?}") };
-        assert_eq!((making.starts, item.note.is_empty()), (is_started, is_started), "{}", item.note);
-        let here = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..here };
-        let again = build_migration_plan(&there, &here, &wishes);
-        assert_eq!(matches!(found(&again, "c4").work, Some(MigrationWork::Start)), is_started);
-        assert_eq!(found(&again, "c4").note.contains(&format!("skep rm c4, skep volume rm {volume}")), !is_started);
-        // It writes on into what is copied now.
-        assert!(found(&made, "c1").note.ends_with("docker stop c1, then run this again"));
+        let local = LocalInventory { volumes: [(volume.to_owned(), copied)].into(), ..empty(&docker) };
+        let options = MigrationOptions { start: true, live: true, ..MigrationOptions::default() };
+        let plan = build_migration_plan(&docker, &local, &options);
+        let item = found(&plan, "c4");
+        let Some(MigrationWork::Container(creation)) = &item.work else { panic!("{item:?}") };
+        assert_eq!((creation.starts, item.note.is_empty()), (is_started, is_started), "{}", item.note);
+        let local = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..local };
+        let second_plan = build_migration_plan(&docker, &local, &options);
+        assert_eq!(matches!(found(&second_plan, "c4").work, Some(MigrationWork::Start)), is_started);
+        assert_eq!(
+            found(&second_plan, "c4").note.contains(&format!("skep rm c4, skep volume rm {volume}")),
+            !is_started
+        );
+        // Container c1 is running, and keeps writing to the volume that is being copied.
+        assert!(found(&plan, "c1").note.ends_with("docker stop c1, then run this again"));
     }
 }
 
 #[test]
-fn no_container_is_started_on_a_copy_while_docker_uses_the_original() {
-    let mut there = there();
+fn migration_starts_no_container_while_docker_uses_the_copied_volume() {
+    let mut docker = docker_inventory();
     let mut user: Container = answer!("container-inspect-c4");
     (user.id, user.name, user.state.running) = ("c5".to_owned(), "/c5".to_owned(), true);
-    there.containers.push(user);
+    docker.containers.push(user);
     for (volumes, is_started) in [(VolumeMode::Copy, false), (VolumeMode::Reference, true)] {
-        let wishes = MigrationOptions { volumes, live: true, start: true, ..MigrationOptions::default() };
-        let made = build_migration_plan(&there, &empty(&there), &wishes);
-        let item = found(&made, "c4");
-        let Some(MigrationWork::Container(making)) = &item.work else { panic!("{item:?}") };
-        assert_eq!(making.starts, is_started, "{}", item.note);
+        let options = MigrationOptions { volumes, live: true, start: true, ..MigrationOptions::default() };
+        let plan = build_migration_plan(&docker, &empty(&docker), &options);
+        let item = found(&plan, "c4");
+        let Some(MigrationWork::Container(creation)) = &item.work else { panic!("{item:?}") };
+        assert_eq!(creation.starts, is_started, "{}", item.note);
         assert_eq!(item.note.ends_with("docker stop c5, then run this again"), !is_started, "{}", item.note);
     }
 }
 
 #[test]
-fn an_image_keeps_the_names_that_are_free() {
+fn migrated_image_gets_only_tags_that_are_unused_locally() {
     let image = |id: &str, names: &[&str]| Image {
         ids: vec![id.to_owned()],
         names: names.iter().map(|name| name.parse().unwrap()).collect(),
     };
-    let there = DockerInventory {
+    let docker = DockerInventory {
         images: vec![image("1", &["a:1", "a:2"]), image("2", &["b:1"]), image("3", &[])],
         ..DockerInventory::default()
     };
-    let here = LocalInventory { images: vec![image("1", &["a:1"]), image("4", &["b:1"])], ..LocalInventory::default() };
-    let made = build_migration_plan(&there, &here, &MigrationOptions::default());
-    let [more, other, nameless] = &made.items[..] else { panic!("{made:?}") };
+    let local =
+        LocalInventory { images: vec![image("1", &["a:1"]), image("4", &["b:1"])], ..LocalInventory::default() };
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions::default());
+    let [retagged, other, nameless] = &plan.items[..] else { panic!("{plan:?}") };
     assert!(
-        matches!(&more.work, Some(MigrationWork::Names(id, names)) if id == "1" && names[0].familiar_reference() == "a:2")
+        matches!(&retagged.work, Some(MigrationWork::Names(id, names)) if id == "1" && names[0].familiar_reference() == "a:2")
     );
-    assert!(matches!(&other.work, Some(MigrationWork::Image(asked, names)) if *asked == ["b:1"] && names.is_empty()));
+    assert!(
+        matches!(&other.work, Some(MigrationWork::Image(requested, names)) if *requested == ["b:1"] && names.is_empty())
+    );
     assert!(other.note.contains("another image is called b:1"), "{}", other.note);
     assert_eq!(nameless.fate, MigrationAction::Stays);
 
@@ -195,26 +204,27 @@ fn an_image_keeps_the_names_that_are_free() {
 }
 
 #[test]
-fn addresses_that_somebody_has_are_told() {
-    let there = there();
-    let plain = there.networks.iter().find(|network| network.name == "plain").unwrap();
-    let mut other = there.networks.iter().find(|network| network.name == "mynet").unwrap().clone();
+fn migration_reports_conflicting_bridges_and_overlapping_subnets() {
+    let docker = docker_inventory();
+    let plain = docker.networks.iter().find(|network| network.name == "plain").unwrap();
+    let mut other = docker.networks.iter().find(|network| network.name == "mynet").unwrap().clone();
     other.name = "ours".to_owned();
-    let here = LocalInventory { bridges: BTreeSet::from([bridge_name(plain)]), networks: vec![other], ..empty(&there) };
-    let made = build_migration_plan(&there, &here, &MigrationOptions { live: true, ..MigrationOptions::default() });
-    assert!(found(&made, "plain").note.contains("docker network rm plain"));
-    assert!(found(&made, "mynet").note.contains("its subnet overlaps with network ours (10.99.0.0/24)"));
-    assert_eq!(told(&made, Kind::Container), ["+c1", "-c2", "+c3", "+c4"]);
+    let local =
+        LocalInventory { bridges: BTreeSet::from([bridge_name(plain)]), networks: vec![other], ..empty(&docker) };
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { live: true, ..MigrationOptions::default() });
+    assert!(found(&plan, "plain").note.contains("docker network rm plain"));
+    assert!(found(&plan, "mynet").note.contains("its subnet overlaps with network ours (10.99.0.0/24)"));
+    assert_eq!(plan_lines(&plan, Kind::Container), ["+c1", "-c2", "+c3", "+c4"]);
 }
 
 #[test]
-fn a_container_is_asked_for_as_docker_has_it() {
-    let there = there();
+fn migration_create_request_reproduces_the_docker_container() {
+    let docker = docker_inventory();
     let directory = tempfile::tempdir().unwrap();
     let [root, run_root] = ["root", "run"].map(|name| directory.path().join(name));
     let engine = Engine::new(Roots { root, run_root, ..Roots::default() });
     let requests: Vec<CreateContainer> =
-        there.containers.iter().map(|container| containers::to_create_request(container, &there)).collect();
+        docker.containers.iter().map(|container| containers::to_create_request(container, &docker)).collect();
     for request in &requests {
         engine.check_container(request).unwrap();
     }
@@ -235,7 +245,7 @@ fn a_container_is_asked_for_as_docker_has_it() {
 }
 
 #[test]
-fn containers_come_after_those_that_they_refer_to() {
+fn migration_orders_containers_after_their_dependencies() {
     let container = |name: &str, id: &str, mode: &str, links: &[&str]| {
         let mut container = Container { id: id.to_owned(), name: format!("/{name}"), ..Container::default() };
         container.host_config.network_mode = mode.to_owned();
@@ -249,77 +259,77 @@ fn containers_come_after_those_that_they_refer_to() {
         container("one", "4d", "default", &["/two:/one/two"]),
         container("two", "5e", "default", &["/one:/two/one"]),
     ];
-    let there = DockerInventory { containers, ..DockerInventory::default() };
+    let docker = DockerInventory { containers, ..DockerInventory::default() };
     let ordered: Vec<&str> =
-        containers::sort_by_dependencies(&there).into_iter().map(containers::container_name).collect();
+        containers::sort_by_dependencies(&docker).into_iter().map(containers::container_name).collect();
     assert_eq!(ordered, ["db", "web", "proxy", "one", "two"]);
-    let web = containers::to_create_request(&there.containers[1], &there);
+    let web = containers::to_create_request(&docker.containers[1], &docker);
     assert_eq!(web.body.host_config.unwrap().network_mode, "container:db");
 }
 
 #[test]
-fn a_swarm_comes_without_its_secrets_and_waits() {
+fn swarm_migration_skips_secrets_and_defers_dependent_services() {
     let swarm = DockerSwarmInventory {
         configs: read(r#"[{"ID":"a","Spec":{"Name":"c1","Labels":{},"Data":"aG9uZXk="}}]"#),
         secrets: read(r#"[{"ID":"b","Spec":{"Name":"s1","Labels":{"k":"v"}}}]"#),
         services: answer!("service-list-status"),
         nodes: answer!("node-list"),
     };
-    let mut there = DockerInventory {
+    let mut docker = DockerInventory {
         networks: vec![answer!("network-inspect-app")],
         swarm: Some(swarm),
         ..DockerInventory::default()
     };
-    let made = build_migration_plan(&there, &LocalInventory::default(), &MigrationOptions::default());
-    assert!(made.items.iter().all(|item| item.fate == MigrationAction::Stays), "{made:?}");
-    assert!(found(&made, "app").note.contains("skep swarm init"));
+    let plan = build_migration_plan(&docker, &LocalInventory::default(), &MigrationOptions::default());
+    assert!(plan.items.iter().all(|item| item.fate == MigrationAction::Stays), "{plan:?}");
+    assert!(found(&plan, "app").note.contains("skep swarm init"));
 
-    let node = there.swarm.as_ref().unwrap().nodes[0].clone();
+    let node = docker.swarm.as_ref().unwrap().nodes[0].clone();
     let mut ours = LocalSwarmInventory { nodes: vec![node], ..LocalSwarmInventory::default() };
     ours.nodes[0].spec.labels = None;
-    let mut here = LocalInventory { swarm: Some(ours), ..LocalInventory::default() };
-    let made = build_migration_plan(&there, &here, &MigrationOptions::default());
-    assert_eq!(told(&made, Kind::Network), ["+app"]);
+    let mut local = LocalInventory { swarm: Some(ours), ..LocalInventory::default() };
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions::default());
+    assert_eq!(plan_lines(&plan, Kind::Network), ["+app"]);
     assert_eq!(
-        (told(&made, Kind::Config), told(&made, Kind::Node)),
+        (plan_lines(&plan, Kind::Config), plan_lines(&plan, Kind::Node)),
         (vec!["+c1".to_owned()], vec!["+host1".to_owned()])
     );
-    let secret = made.items.iter().find(|item| item.kind == Kind::Secret).unwrap();
+    let secret = plan.items.iter().find(|item| item.kind == Kind::Secret).unwrap();
     assert!(secret.note.ends_with("skep secret create --label 'k=v' s1 FILE"), "{}", secret.note);
-    assert_eq!(told(&made, Kind::Service), ["-s2", "-j1", "+s3", "-s1"]);
-    assert_eq!(found(&made, "s3").note, "without tasks: docker service scale s3=0, then skep service scale s3=2");
+    assert_eq!(plan_lines(&plan, Kind::Service), ["-s2", "-j1", "+s3", "-s1"]);
+    assert_eq!(found(&plan, "s3").note, "without tasks: docker service scale s3=0, then skep service scale s3=2");
 
-    here.swarm.as_mut().unwrap().secrets.insert("s1".to_owned());
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert_eq!(told(&made, Kind::Service), ["-s2", "-j1", "+s3", "+s1"]);
-    assert!(found(&made, "s2").note.contains("docker service update --constraint-add"), "{}", found(&made, "s2").note);
-    assert!(found(&made, "j1").note.contains("skep service create --mode replicated-job --name j1 bb:1"));
-    let service = made.items.iter().find(|item| item.kind == Kind::Service && item.name == "s1").unwrap();
+    local.swarm.as_mut().unwrap().secrets.insert("s1".to_owned());
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert_eq!(plan_lines(&plan, Kind::Service), ["-s2", "-j1", "+s3", "+s1"]);
+    assert!(found(&plan, "s2").note.contains("docker service update --constraint-add"), "{}", found(&plan, "s2").note);
+    assert!(found(&plan, "j1").note.contains("skep service create --mode replicated-job --name j1 bb:1"));
+    let service = plan.items.iter().find(|item| item.kind == Kind::Service && item.name == "s1").unwrap();
     let Some(MigrationWork::Service(spec, _)) = &service.work else { panic!("{service:?}") };
     assert_eq!(spec.task_template.networks.as_ref().unwrap()[0].target.as_deref(), Some("app"));
     assert_eq!(spec.task_template.container_spec.as_ref().unwrap().secrets.as_ref().unwrap()[0].secret_id, None);
-    let request = networks::to_create_request(&there.networks[0], &here);
+    let request = networks::to_create_request(&docker.networks[0], &local);
     assert!(request.options.unwrap().is_empty() && request.scope.as_deref() == Some("swarm"));
 
-    let services = &mut there.swarm.as_mut().unwrap().services;
+    let services = &mut docker.swarm.as_mut().unwrap().services;
     services.iter_mut().for_each(|service| service.service_status = None);
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
 
-    // What was copied of its volume is older than what docker has.
+    // The copy of the service's volume is older than Docker's data.
     let mut user: Container = answer!("container-inspect-c4");
     user.mounts[0].name = "vv".to_owned();
-    there.containers.push(user);
-    there.volumes.push(Volume { name: "vv".to_owned(), ..Volume::default() });
-    here.volumes.insert("vv".to_owned(), Some(Timestamp::UNIX_EPOCH));
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
+    docker.containers.push(user);
+    docker.volumes.push(Volume { name: "vv".to_owned(), ..Volume::default() });
+    local.volumes.insert("vv".to_owned(), Some(Timestamp::UNIX_EPOCH));
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 
-    // It is newer, and docker goes on with the original.
-    here.volumes.insert("vv".to_owned(), Some("2026-11-27T20:00:00Z".parse().unwrap()));
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
-    there.containers[0].state.running = true;
-    let made = build_migration_plan(&there, &here, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert_eq!(told(&made, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
+    // The copy is newer, but Docker keeps using the original volume.
+    local.volumes.insert("vv".to_owned(), Some("2026-11-27T20:00:00Z".parse().unwrap()));
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
+    docker.containers[0].state.running = true;
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 }

@@ -26,9 +26,9 @@ const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Examined {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// What is wrong.
+    /// The problems that were found.
     pub findings: Vec<Finding>,
 }
 
@@ -45,8 +45,8 @@ impl Engine {
 
     /// Omits findings about tunnels to nodes that are known to be down. A worker cannot know which are.
     pub async fn ignore_findings_for_down_nodes(&self, examined: &mut Examined) {
-        let asked = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
-        if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, asked).await {
+        let query = async { self.swarm().await.ok()?.client().list_nodes(ListNodesRequest {}).await.ok() };
+        if let Ok(Some(listed)) = tokio::time::timeout(NODE_LIST_TIMEOUT, query).await {
             let nodes: Vec<Node> = listed.nodes.into_iter().map(Node::from).collect();
             drop_findings_for_down_nodes(std::slice::from_mut(examined), &nodes);
             explain_address_mismatches(std::slice::from_mut(examined), &nodes);
@@ -73,10 +73,10 @@ impl Swarm {
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes;
         let nodes: Vec<Node> = nodes.into_iter().map(Node::from).collect();
         let mut all = join_all(nodes.iter().map(async |node| {
-            let asked =
+            let response =
                 tokio::time::timeout(NODE_DIAGNOSIS_TIMEOUT, self.diagnose_node_network(&node.id, repair)).await;
-            let late = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
-            let findings = asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|error| {
+            let timeout_error = || Error::new(ErrorKind::Unavailable, "it did not answer in time");
+            let findings = response.unwrap_or_else(|_| Err(timeout_error())).unwrap_or_else(|error| {
                 vec![Finding::new(
                     format!("cannot diagnose this node: {}", chain_of(&error)),
                     "see `skep node ls`, and run `skep network doctor` on the node itself",
@@ -93,13 +93,13 @@ impl Swarm {
 
     async fn diagnose_node_network(&self, node: &str, repair: bool) -> Result<Vec<Finding>> {
         let tunnel = self.client().open_tunnel(node, TunnelEnd::Examination { repair }).await?;
-        let (mut near, far) = tokio::io::duplex(1 << 16);
+        let (mut local_end, tunnel_end) = tokio::io::duplex(1 << 16);
         let reading = async {
             let mut text = Vec::new();
-            near.shutdown().await?;
-            near.read_to_end(&mut text).await.map(|_| text)
+            local_end.shutdown().await?;
+            local_end.read_to_end(&mut text).await.map(|_| text)
         };
-        let (carried, text) = tokio::join!(tunnel.relay_bytes(far), reading);
+        let (carried, text) = tokio::join!(tunnel.relay_bytes(tunnel_end), reading);
         carried?;
         let text = text.map_err(|error| Error::new(ErrorKind::Unavailable, error.to_string()))?;
         serde_json::from_slice(&text)
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_complains_of_the_tunnel_to_a_node_that_is_down() {
+    fn network_doctor_ignores_tunnel_failures_to_down_nodes() {
         let nodes = [(1, Ready), (2, Down), (3, Down), (3, Ready)].map(|(last, state)| {
             let mut node = Node { data_path_addr: format!("10.0.0.{last}"), ..Node::default() };
             node.status.state = state;

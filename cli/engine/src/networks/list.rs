@@ -1,4 +1,4 @@
-//! `GET /networks`: this machine's and the swarm's networks in one list.
+//! `GET /networks`: local and swarm networks in one list.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -64,8 +64,9 @@ impl Engine {
     pub async fn list_networks(&self, request: &ListNetworks) -> Result<ListedNetworks> {
         let names = request.validate_filters()?;
         let (entries, missing) = self.list_local_and_swarm_networks().await?;
-        let (engine, asked, listed) = (self.clone(), request.clone(), request.apply_filters(&names, entries, missing));
-        run_blocking(move || engine.apply_dangling_filter(&asked, listed)).await
+        let (engine, list_request, listed) =
+            (self.clone(), request.clone(), request.apply_filters(&names, entries, missing));
+        run_blocking(move || engine.apply_dangling_filter(&list_request, listed)).await
     }
 
     /// [`Self::list_networks`] without an async runtime: blocks. Returns `None` if this node is in a swarm, which must
@@ -94,7 +95,7 @@ impl Engine {
         Ok(listed)
     }
 
-    /// This machine's networks, by name.
+    /// This host's networks, by name.
     pub(super) fn list_local_networks(&self) -> Result<Vec<Entry>> {
         let entry = |definition: &NetworkDefinition| Entry {
             network: network::network_definition_to_docker(definition),
@@ -109,13 +110,13 @@ impl Engine {
     pub(super) async fn list_local_and_swarm_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
         let engine = self.clone();
         let mut entries = run_blocking(move || engine.list_local_networks()).await?;
-        let (of_swarm, missing) = match self.list_swarm_networks().await {
+        let (swarm_networks, missing) = match self.list_swarm_networks().await {
             Ok(networks) => (networks, None),
             Err(error) => (Vec::new(), Some(error)),
         };
         // Drop the local instances of swarm networks that are not overlays.
-        entries.retain(|own| of_swarm.iter().all(|network| network.id != own.network.id));
-        entries.extend(of_swarm.iter().map(|network| Entry {
+        entries.retain(|local| swarm_networks.iter().all(|network| network.id != local.network.id));
+        entries.extend(swarm_networks.iter().map(|network| Entry {
             network: network::swarm_network_to_list_entry(network),
             created: network::swarm_network_creation_time(network),
         }));
@@ -129,7 +130,7 @@ impl Engine {
             return Ok(Vec::new());
         }
         match self.connect_to_local_agent().await?.list_networks(ListNetworksRequest {}).await {
-            Ok(answer) => Ok(answer.networks),
+            Ok(response) => Ok(response.networks),
             Err(error) if error.kind() == ErrorKind::NotAManager => {
                 let engine = self.clone();
                 let carried = run_blocking(move || Ok(engine.runtime()?.net().overlays()?)).await?;

@@ -26,7 +26,7 @@ pub struct PruneNetworks {
 /// The result of a network prune.
 #[derive(Debug, Default)]
 pub struct PrunedNetworks {
-    /// Names.
+    /// Names of the removed networks.
     pub networks_deleted: Vec<String>,
     /// The error, if swarm networks were skipped.
     pub missing: Option<Error>,
@@ -65,8 +65,8 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::InUse`], or the swarm's error.
     pub async fn remove_network(&self, name: &str) -> Result<()> {
-        let (engine, asked) = (self.clone(), name.to_owned());
-        match run_blocking(move || engine.remove_network_blocking(&asked)).await? {
+        let (engine, network) = (self.clone(), name.to_owned());
+        match run_blocking(move || engine.remove_network_blocking(&network)).await? {
             true => Ok(()),
             false => self.remove_overlay(name).await,
         }
@@ -97,13 +97,13 @@ impl Engine {
         }
     }
 
-    /// Removes a network of the swarm, or else the one of this machine whose id begins with `name`.
+    /// Removes a swarm network, or else the local network whose ID starts with `name`.
     ///
     /// # Errors
     /// The swarm's error.
     pub async fn remove_overlay(&self, name: &str) -> Result<()> {
         let id = match self.resolve_network(name).await? {
-            ResolvedNetwork::Swarms(answer) => answer.network.unwrap_or_default().id,
+            ResolvedNetwork::Swarms(response) => response.network.unwrap_or_default().id,
             ResolvedNetwork::Machines(view) => {
                 let engine = self.clone();
                 return run_blocking(move || engine.remove_network_blocking(view.id.as_str()).map(drop)).await;
@@ -122,7 +122,7 @@ impl Engine {
         let (entries, missing) = self.list_local_and_swarm_networks().await?;
         let mut pruned = PrunedNetworks { networks_deleted: Vec::new(), missing };
         for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, until)) {
-            // One that is in use says so, and stays.
+            // Removal fails for a network that is in use, which is then skipped.
             if self.remove_network(&network.id).await.is_ok() {
                 pruned.networks_deleted.push(network.name);
             }
@@ -165,11 +165,11 @@ mod tests {
     use crate::docker::network::Network;
 
     #[test]
-    fn the_network_of_the_mesh_is_not_pruned_whatever_its_name() {
-        let goes = |ingress: bool| {
+    fn network_prune_skips_ingress_network_regardless_of_name() {
+        let is_pruned = |ingress: bool| {
             let network = Network { name: "my-ingress".to_owned(), ingress, ..Network::default() };
             PruneNetworks::default().matches(&Entry { network, created: None }, None)
         };
-        assert_eq!([true, false].map(goes), [false, true]);
+        assert_eq!([true, false].map(is_pruned), [false, true]);
     }
 }

@@ -12,7 +12,7 @@ use crate::docker::network::{IpamConfig, Network};
 /// The status of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Status {
-    /// Its addresses.
+    /// The network's address usage.
     #[serde(rename = "IPAM")]
     pub ipam: Addresses,
 }
@@ -32,12 +32,12 @@ pub struct Subnet {
     /// How many are in use or reserved.
     #[serde(rename = "IPsInUse")]
     pub taken: u64,
-    /// How many are left for containers.
+    /// The number of addresses still available to containers.
     #[serde(rename = "DynamicIPsAvailable")]
     pub free: u64,
 }
 
-/// The status of a network whose containers are all on this machine.
+/// The status of a network whose containers are all on this host.
 pub fn status(network: &Network) -> Status {
     let subnets = network.ipam.config.iter().flatten().filter_map(|config| {
         let subnet: IpNet = config.subnet.as_deref()?.parse().ok()?;
@@ -48,10 +48,10 @@ pub fn status(network: &Network) -> Status {
 
 fn subnet_usage(subnet: IpNet, config: &IpamConfig, network: &Network) -> Subnet {
     let range = config.ip_range.as_deref().and_then(|range| range.parse().ok()).unwrap_or(subnet);
-    let taken = used_addresses(subnet, config, network);
-    let in_range = taken.iter().filter(|address| range.contains(*address)).count() as u128;
+    let used = used_addresses(subnet, config, network);
+    let in_range = used.iter().filter(|address| range.contains(*address)).count() as u128;
     let all = 1_u128.checked_shl(u32::from(range.max_prefix_len() - range.prefix_len())).unwrap_or(u128::MAX);
-    Subnet { taken: taken.len() as u64, free: u64::try_from(all.saturating_sub(in_range)).unwrap_or(u64::MAX) }
+    Subnet { taken: used.len() as u64, free: u64::try_from(all.saturating_sub(in_range)).unwrap_or(u64::MAX) }
 }
 
 fn used_addresses(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTreeSet<IpAddr> {
@@ -60,8 +60,8 @@ fn used_addresses(subnet: IpNet, config: &IpamConfig, network: &Network) -> BTre
     let others = config.auxiliary_addresses.iter().flat_map(BTreeMap::values);
     let containers = network.containers.iter().flat_map(Named::iter);
     let containers = containers.flat_map(|(_, container)| [&container.ipv4_address, &container.ipv6_address]);
-    let named = config.gateway.iter().chain(others).chain(containers);
-    let addresses = named.filter_map(|text| text.split('/').next()?.parse().ok());
+    let assigned = config.gateway.iter().chain(others).chain(containers);
+    let addresses = assigned.filter_map(|text| text.split('/').next()?.parse().ok());
     addresses.chain([subnet.network()]).chain(everybody).filter(|address| subnet.contains(address)).collect()
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_subnet_keeps_for_itself_is_taken_too() {
+    fn network_ipam_status_counts_reserved_addresses_as_used() {
         let network: Network = serde_json::from_value(json!({
             "IPAM": {"Config": [
                 {"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.1", "IPRange": "10.9.0.128/25", "AuxiliaryAddresses": {"a": "10.9.0.9"}},
@@ -85,9 +85,9 @@ mod tests {
             },
         }))
         .unwrap();
-        let told = json!(status(&network));
+        let response = json!(status(&network));
         assert_eq!(
-            told["IPAM"]["Subnets"],
+            response["IPAM"]["Subnets"],
             json!({
                 "10.9.0.0/24": {"IPsInUse": 6, "DynamicIPsAvailable": 125},
                 "fd00::/64": {"IPsInUse": 3, "DynamicIPsAvailable": u64::MAX - 2},

@@ -20,9 +20,9 @@ pub(super) fn validate_service_spec(spec: &ServiceSpec) -> Result<()> {
     }
     let bytes = spec.encoded_len() as u64;
     if bytes > SPEC_BYTES_MAX {
-        let which = if name.is_empty() { "the new service".to_owned() } else { format!("service {name:?}") };
+        let subject = if name.is_empty() { "the new service".to_owned() } else { format!("service {name:?}") };
         return Err(Error::bad_argument(format!(
-            "{which}: its specification has {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in \
+            "{subject}: its specification has {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: keep what is large in \
              a config, and use that"
         )));
     }
@@ -73,8 +73,8 @@ pub(super) fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
 /// The warning for nodes without IPVS: the nftables rules used instead do not count connections.
 pub(super) fn least_connections_warning(nodes: &[Node]) -> Option<String> {
     let descriptions = nodes.iter().filter_map(|node| node.description.as_ref());
-    let without = descriptions.filter(|description| description.load_balancer == "nftables");
-    let names: Vec<&str> = without.map(|description| description.hostname.as_str()).collect();
+    let nftables_nodes = descriptions.filter(|description| description.load_balancer == "nftables");
+    let names: Vec<&str> = nftables_nodes.map(|description| description.hostname.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
             "least-connections requires IPVS, which these nodes do not use: {}. Connections that arrive there are \
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_the_managers() {
+    fn service_name_must_be_valid_dns_label() {
         assert!(validate_service_spec(&named("web_1-a")).is_ok());
         assert!(validate_service_spec(&named("")).is_ok());
         let error = validate_service_spec(&named("a.b")).err().map(|error| error.to_string());
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_is_named_before_it_is_sent() {
+    fn oversized_service_spec_is_rejected_before_sending() {
         let mut large = named("web");
         let label = |bytes: usize| [("a".to_owned(), "x".repeat(bytes))].into();
         large.annotations.get_or_insert_default().labels = label(9 << 20);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_the_node_turns_start_first_round() {
+    fn start_first_warns_about_host_port_and_max_replicas_per_node() {
         let mut port = PortConfig { published_port: 8080, ..PortConfig::default() };
         port.set_publish_mode(PublishMode::Host);
         let mut update = UpdateConfig::default();
@@ -153,16 +153,16 @@ mod tests {
         update.set_order(UpdateOrder::StartFirst);
         assert!(
             start_first_warning(&spec(update, port.clone()))
-                .is_some_and(|words| words.contains("host port 8080, which only one task"))
+                .is_some_and(|warning| warning.contains("host port 8080, which only one task"))
         );
         let mut spec = spec(update, PortConfig { published_port: 0, ..port });
         assert_eq!(start_first_warning(&spec), None);
         spec.task.get_or_insert_default().placement.get_or_insert_default().max_replicas_per_node = 1;
-        assert!(start_first_warning(&spec).is_some_and(|words| words.contains("--replicas-max-per-node")));
+        assert!(start_first_warning(&spec).is_some_and(|warning| warning.contains("--replicas-max-per-node")));
     }
 
     #[test]
-    fn nodes_that_count_no_connections_are_named() {
+    fn least_connections_warning_names_nftables_nodes() {
         let node = |hostname: &str, load_balancer: &str| Node {
             description: Some(NodeDescription {
                 hostname: hostname.to_owned(),
@@ -172,12 +172,12 @@ mod tests {
             ..Node::default()
         };
         assert_eq!(least_connections_warning(&[node("a", "ipvs"), Node::default()]), None);
-        let told = least_connections_warning(&[node("a", "ipvs"), node("b", "nftables"), node("c", "nftables")]);
-        assert!(told.is_some_and(|words| words.contains("do not use: b, c.")));
+        let warning = least_connections_warning(&[node("a", "ipvs"), node("b", "nftables"), node("c", "nftables")]);
+        assert!(warning.is_some_and(|message| message.contains("do not use: b, c.")));
     }
 
     #[test]
-    fn the_mesh_needs_an_address() {
+    fn ingress_port_with_dnsrr_endpoint_mode_is_rejected() {
         let mut endpoint = EndpointSpec { ports: vec![PortConfig::default()], ..EndpointSpec::default() };
         endpoint.set_mode(EndpointMode::Dnsrr);
         let spec = ServiceSpec { endpoint: Some(endpoint), ..named("web") };

@@ -29,17 +29,17 @@ pub(crate) struct Comparison {
 impl Comparison {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-    pub(crate) fn new(told: &docker::ServiceSpec, asked: &docker::ServiceSpec) -> Result<Self> {
-        let present = service_from_docker::to_proto_spec(told)?;
-        let wanted = merge_replacement_spec(&present, asked)?;
-        check::validate_service_spec(&wanted)?;
-        Ok(Self::from_specs(&present, &wanted))
+    pub(crate) fn new(inspected: &docker::ServiceSpec, requested: &docker::ServiceSpec) -> Result<Self> {
+        let current = service_from_docker::to_proto_spec(inspected)?;
+        let desired = merge_replacement_spec(&current, requested)?;
+        check::validate_service_spec(&desired)?;
+        Ok(Self::from_specs(&current, &desired))
     }
 
-    fn from_specs(present: &api::ServiceSpec, wanted: &api::ServiceSpec) -> Self {
+    fn from_specs(current: &api::ServiceSpec, desired: &api::ServiceSpec) -> Self {
         Self {
-            before: service_to_docker::to_docker_spec(Some(present)),
-            after: service_to_docker::to_docker_spec(Some(wanted)),
+            before: service_to_docker::to_docker_spec(Some(current)),
+            after: service_to_docker::to_docker_spec(Some(desired)),
         }
     }
 }
@@ -48,8 +48,8 @@ impl Comparison {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn to_service_change(id: Option<&str>, wanted: &docker::ServiceSpec) -> Result<Change> {
-    let spec = service_from_docker::to_proto_spec(wanted)?;
+pub(crate) fn to_service_change(id: Option<&str>, desired: &docker::ServiceSpec) -> Result<Change> {
+    let spec = service_from_docker::to_proto_spec(desired)?;
     check::validate_service_spec(&spec)?;
     let spec = Some(spec);
     Ok(match id {
@@ -92,10 +92,10 @@ impl Swarm {
         pinning: Pinning,
     ) -> Result<(String, Comparison, Vec<String>)> {
         let service = self.find_service(name).await?;
-        let present = service.spec.clone().unwrap_or_default();
-        let mut wanted = present.clone();
-        let warnings = self.edit_spec_and_pin_image(&service, &mut wanted, edit, &registries, pinning).await?;
-        Ok((service.id, Comparison::from_specs(&present, &wanted), warnings))
+        let current = service.spec.clone().unwrap_or_default();
+        let mut desired = current.clone();
+        let warnings = self.edit_spec_and_pin_image(&service, &mut desired, edit, &registries, pinning).await?;
+        Ok((service.id, Comparison::from_specs(&current, &desired), warnings))
     }
 
     /// Previews the result of [`super::Step::RollBack`] for the service with this ID.
@@ -109,7 +109,7 @@ impl Swarm {
         Ok((service.id, comparison))
     }
 
-    /// Pins an image, as it is done for a new service.
+    /// Pins an image in the same way as for a new service.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid name.
@@ -132,14 +132,15 @@ impl Swarm {
     /// [`crate::ErrorKind::NotAManager`].
     pub(crate) async fn tasks_replaced_by(
         &self,
-        wanted: &BTreeMap<String, docker::ServiceSpec>,
+        desired: &BTreeMap<String, docker::ServiceSpec>,
     ) -> Result<BTreeMap<String, Vec<String>>> {
         let mut replaced = BTreeMap::new();
-        if wanted.is_empty() {
+        if desired.is_empty() {
             return Ok(replaced);
         }
-        let asked = ListTasksRequest { service_ids: wanted.keys().cloned().collect(), ..ListTasksRequest::default() };
-        let tasks = self.client().list_tasks(asked).await?.tasks;
+        let tasks_request =
+            ListTasksRequest { service_ids: desired.keys().cloned().collect(), ..ListTasksRequest::default() };
+        let tasks = self.client().list_tasks(tasks_request).await?.tasks;
         let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter();
         let nodes: BTreeMap<String, model::Node> = nodes.map(|node| (node.id.clone(), node.into())).collect();
         let mut by_service: BTreeMap<&str, Vec<&api::Task>> = BTreeMap::new();
@@ -148,9 +149,9 @@ impl Swarm {
         }
         let proxy = self.fetch_cluster_object().await?.spec.and_then(|spec| spec.proxy).unwrap_or_default();
         let labelled =
-            if proxy.enabled { self.preview_labels(&Vec::from_iter(wanted.values()), &[]).await? } else { None };
+            if proxy.enabled { self.preview_labels(&Vec::from_iter(desired.values()), &[]).await? } else { None };
         let mut labelled = labelled.unwrap_or_default();
-        for (id, spec) in wanted {
+        for (id, spec) in desired {
             // A first route replaces the tasks that are not on the ingress network.
             let served = spec.name.as_ref().filter(|name| labelled.served_targets.contains(*name));
             let route_ports = resolve_own_routes(spec, false)
@@ -161,23 +162,25 @@ impl Swarm {
                 .map(api::RoutePort::from)
                 .collect();
             let endpoint = Some(api::Endpoint { route_ports, ..api::Endpoint::default() });
-            // Newer than every task.
+            // Use a spec version newer than that of every task.
             let (spec_version, changed) = (u64::MAX, Some(service_from_docker::to_proto_spec(spec)?));
             let service: model::Service =
                 api::Service { id: id.clone(), spec: changed, spec_version, endpoint, ..api::Service::default() }
                     .into();
-            let own = by_service.remove(id.as_str()).unwrap_or_default();
-            let models = own.iter().map(|task| with_defaults_filled_in(task, spec)).collect::<Result<Vec<_>>>()?;
-            let kept =
+            let service_tasks = by_service.remove(id.as_str()).unwrap_or_default();
+            let models =
+                service_tasks.iter().map(|task| with_defaults_filled_in(task, spec)).collect::<Result<Vec<_>>>()?;
+            let retained =
                 model::within_new_limit(&service, &Vec::from_iter(&models), |task| nodes.get(task.node_id.as_str()));
             let name = spec.name.as_deref().unwrap_or_default();
-            let others = own.into_iter().zip(&models).filter(|(_, task)| kept.iter().all(|it| it.id != task.id));
-            let dirty = others.filter_map(|(told, task)| {
-                let place = (task.state() == TaskState::Running, task.task_slot());
-                is_dirty(&service, task, nodes.get(&told.node_id))
-                    .then(|| (place, service_to_docker::to_docker_task(told).name_in(name)))
+            let others =
+                service_tasks.into_iter().zip(&models).filter(|(_, task)| retained.iter().all(|it| it.id != task.id));
+            let dirty = others.filter_map(|(proto_task, task)| {
+                let sort_key = (task.state() == TaskState::Running, task.task_slot());
+                is_dirty(&service, task, nodes.get(&proto_task.node_id))
+                    .then(|| (sort_key, service_to_docker::to_docker_task(proto_task).name_in(name)))
             });
-            // What does not run goes first.
+            // Tasks that are not running are replaced first.
             let dirty: BTreeMap<_, _> = dirty.collect();
             replaced.insert(name.to_owned(), dirty.into_values().collect());
         }
@@ -201,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_that_nobody_knows_changes_none() {
+    fn pinned_image_is_unresolved_only_with_warning_and_no_digest() {
         let silent = || Some("no registry answers".to_owned());
         for (name, warning, is_certain) in
             [("a@sha256:1", None, true), ("a@sha256:1", silent(), true), ("a", silent(), false)]
@@ -212,18 +215,18 @@ mod tests {
     }
 
     #[test]
-    fn the_same_again_is_no_change() {
-        let asked = json!({
+    fn dry_run_of_identical_service_spec_shows_no_change() {
+        let requested = json!({
             "Name": "web", "Labels": {"a": "b"}, "After": [],
             "TaskTemplate": {"ContainerSpec": {"Image": "nginx", "Env": ["A=b"], "Devices": []}},
         });
-        let asked: docker::ServiceSpec = serde_json::from_value(asked).unwrap();
-        let told = service_to_docker::to_docker_spec(Some(&service_from_docker::to_proto_spec(&asked).unwrap()));
-        let same = Comparison::new(&told, &asked).unwrap();
-        assert_eq!(same.before, same.after);
-        let mut other = asked;
+        let requested: docker::ServiceSpec = serde_json::from_value(requested).unwrap();
+        let current = service_to_docker::to_docker_spec(Some(&service_from_docker::to_proto_spec(&requested).unwrap()));
+        let unchanged = Comparison::new(&current, &requested).unwrap();
+        assert_eq!(unchanged.before, unchanged.after);
+        let mut other = requested;
         other.task_template.container_spec.as_mut().unwrap().env = Some(vec!["A=c".to_owned()]);
-        let changed = Comparison::new(&told, &other).unwrap();
+        let changed = Comparison::new(&current, &other).unwrap();
         assert_ne!(changed.before, changed.after);
     }
 }

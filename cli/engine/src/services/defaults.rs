@@ -23,7 +23,7 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
     }
     let policy = task.restart_policy.get_or_insert_with(default_restart_policy);
     policy.delay.get_or_insert(RESTART_DELAY_DEFAULT_NS);
-    // Nothing of a job is replaced step by step.
+    // Jobs have no rolling updates.
     if !spec.mode.is_job() {
         let config = UpdateConfig { parallelism: PARALLELISM_DEFAULT, ..UpdateConfig::default() };
         spec.update_config.get_or_insert_with(|| service_to_docker::to_docker_update_config(&config));
@@ -35,8 +35,8 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
 pub fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(placement) = &mut spec.task_template.placement {
-        let follows_nodes = spec.mode.global.is_some() || spec.mode.global_job.is_some();
-        if follows_nodes && placement.max_replicas.take().is_some_and(|most| most > 0) {
+        let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+        if is_global && placement.max_replicas.take().is_some_and(|max| max > 0) {
             warnings.push("max_replicas_per_node is left out: each node has one task of a global service".to_owned());
         }
         let is_unknown = |spread: &&Spread| check_spread(std::slice::from_ref(&spread.spread_descriptor)).is_err();
@@ -68,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_stays() {
-        let said = json!({
+    fn service_insert_defaults_preserves_explicit_values() {
+        let explicit = json!({
             "TaskTemplate": {"RestartPolicy": {"Condition": "none"}}, "UpdateConfig": {"Parallelism": 3},
         });
-        let mut spec: ServiceSpec = serde_json::from_value(said).unwrap();
+        let mut spec: ServiceSpec = serde_json::from_value(explicit).unwrap();
         insert_defaults(&mut spec);
         let policy = spec.task_template.restart_policy.unwrap();
         assert_eq!((policy.condition.as_deref(), policy.delay), (Some("none"), Some(5_000_000_000)));

@@ -48,13 +48,13 @@ impl<Removed, Added> Default for Change<Removed, Added> {
 /// A hostname-to-address mapping. In a removal, the address may be empty to match any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
-    /// The name.
+    /// The host name.
     pub name: String,
     /// The address; empty for any.
     pub address: String,
 }
 
-/// Changes of a service; the empty one changes nothing.
+/// Changes to a service; the default value changes nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Edit {
     /// Values that replace the current ones; lists are replaced whole.
@@ -67,7 +67,7 @@ pub struct Edit {
     pub constraints: Change<String, String>,
     /// Placement preferences; affinities are matched by service only.
     pub preferences: Change<docker::Preference, docker::Preference>,
-    /// Generic resources, by kind, with how many of it are reserved.
+    /// Generic resources, by kind, with the count to reserve.
     pub generic_resources: Change<String, (String, i64)>,
     /// Networks, by id or by name.
     pub networks: Change<String, docker::NetworkAttachmentConfig>,
@@ -133,31 +133,36 @@ impl Swarm {
         service: &Service,
         spec: &mut ServiceSpec,
     ) -> Result<Vec<String>> {
-        if let (Some(asked), Some(given)) = (&mut spec.endpoint, &service.endpoint) {
-            edit.resolve_removed_ports(&mut asked.ports, &given.ports)?;
+        if let (Some(requested), Some(allocated)) = (&mut spec.endpoint, &service.endpoint) {
+            edit.resolve_removed_ports(&mut requested.ports, &allocated.ports)?;
         }
         let mut edit = edit.clone();
         let mut missing = Vec::new();
         for name in edit.networks.removed.clone() {
-            // The specification has ids, but for the networks that every node has by itself.
+            // The specification refers to networks by ID, except for the predefined networks of every node.
             let id = if PREDEFINED_NETWORKS.contains(&name.as_str()) {
                 name.clone()
             } else {
                 let found = self.client().get_network(GetNetworkRequest { r#ref: name.clone() }).await?;
                 found.network.unwrap_or_default().id
             };
-            if !spec.task.iter().flat_map(|task| &task.networks).any(|own| own.target == id || own.target == name) {
+            if !spec
+                .task
+                .iter()
+                .flat_map(|task| &task.networks)
+                .any(|attachment| attachment.target == id || attachment.target == name)
+            {
                 missing.push(format!("network {name}"));
             }
             edit.networks.removed.push(id);
         }
         missing.extend(edit.apply_edit(spec)?);
-        Ok(missing.iter().map(|what| format!("not removed: the service has no {what}")).collect())
+        Ok(missing.iter().map(|item| format!("not removed: the service has no {item}")).collect())
     }
 }
 
 impl Edit {
-    /// Whether it names a number of replicas.
+    /// Whether the edit sets the replica count.
     pub(super) fn sets_replica_count(&self) -> bool {
         self.replicas.is_some() || self.set.mode.replicated.as_ref().is_some_and(|mode| mode.replicas.is_some())
     }
@@ -168,12 +173,12 @@ impl Edit {
     }
 
     /// A port to remove may be given by the number that the swarm allocated, as shown in lists.
-    fn resolve_removed_ports(&self, asked: &mut [PortConfig], given: &[PortConfig]) -> Result<()> {
+    fn resolve_removed_ports(&self, requested: &mut [PortConfig], allocated: &[PortConfig]) -> Result<()> {
         for removed in &self.ports.removed {
             let removed = service_from_docker::to_proto_port(removed)?;
-            for (asked, given) in asked.iter_mut().zip(given) {
-                if matches_port(asked, given) && matches_port(&removed, given) {
-                    asked.published_port = given.published_port;
+            for (requested, allocated) in requested.iter_mut().zip(allocated) {
+                if matches_port(requested, allocated) && matches_port(&removed, allocated) {
+                    requested.published_port = allocated.published_port;
                 }
             }
         }
@@ -228,9 +233,13 @@ impl Edit {
             strip_spaces(key) == strip_spaces(old)
         });
         append_missing_items(&mut placement.constraints, self.constraints.added.iter().cloned());
-        let (fewer, fewer_affinities) = service_from_docker::split_preferences(&self.preferences.removed);
-        let (more, more_affinities) = service_from_docker::split_preferences(&self.preferences.added);
-        editor.edit_list("spread over", &mut placement.spread, &Change { removed: fewer, added: more });
+        let (removed_spread, fewer_affinities) = service_from_docker::split_preferences(&self.preferences.removed);
+        let (added_spread, more_affinities) = service_from_docker::split_preferences(&self.preferences.added);
+        editor.edit_list(
+            "spread over",
+            &mut placement.spread,
+            &Change { removed: removed_spread, added: added_spread },
+        );
         let services: Vec<String> = fewer_affinities.into_iter().map(|affinity| affinity.service).collect();
         editor.remove_by_key("affinity to", &mut placement.affinities, &services, |key, old| old.service == key);
         upsert_in_place(&mut placement.affinities, more_affinities, |old, new| old.service == new.service);
@@ -308,11 +317,11 @@ impl Edit {
     fn apply_capabilities(&self, container: &mut ContainerSpec) {
         let (added, dropped) = (capabilities(&self.cap_add), capabilities(&self.cap_drop));
         if added.is_empty() && dropped.is_empty() {
-            // Another spelling alone replaces the tasks.
+            // Do not normalize the names: a change of spelling alone would replace the tasks.
             return;
         }
-        for (own, asked) in [(&mut container.cap_add, &added), (&mut container.cap_drop, &dropped)] {
-            *own = if asked.iter().any(|name| name == RESET) { Vec::new() } else { capabilities(own) };
+        for (current, requested) in [(&mut container.cap_add, &added), (&mut container.cap_drop, &dropped)] {
+            *current = if requested.iter().any(|name| name == RESET) { Vec::new() } else { capabilities(current) };
         }
         for name in dropped.iter().filter(|&name| name != RESET && !added.contains(name)) {
             move_capability(name, &mut container.cap_add, &mut container.cap_drop);
@@ -333,7 +342,7 @@ impl Edit {
         }
         let options = self.security_opt.added.iter().map(|option| parse_security_option(option));
         let options = options.collect::<Result<Vec<_>>>()?;
-        // The parts of an SELinux label stand side by side.
+        // Each part of an SELinux label is a separate option, and they coexist.
         let is_part = |option: &str| option.starts_with("label=") && option.contains(':');
         editor.remove_by_key("security option", &mut container.security_opt, &self.security_opt.removed, |key, old| {
             matches_security_option(key, old)
@@ -356,55 +365,61 @@ struct Editor {
 }
 
 impl Editor {
-    fn remove_by_key<T>(&mut self, what: &str, list: &mut Vec<T>, keys: &[String], means: impl Fn(&str, &T) -> bool) {
-        self.remove_matching_items(list, keys, |key, old| means(key.as_str(), old), |key| format!("{what} {key}"));
+    fn remove_by_key<T>(
+        &mut self,
+        noun: &str,
+        list: &mut Vec<T>,
+        keys: &[String],
+        is_match: impl Fn(&str, &T) -> bool,
+    ) {
+        self.remove_matching_items(list, keys, |key, old| is_match(key.as_str(), old), |key| format!("{noun} {key}"));
     }
 
     fn remove_matching_items<K, T>(
         &mut self,
         list: &mut Vec<T>,
         keys: &[K],
-        means: impl Fn(&K, &T) -> bool,
-        in_words: impl Fn(&K) -> String,
+        is_match: impl Fn(&K, &T) -> bool,
+        describe: impl Fn(&K) -> String,
     ) {
-        self.missing.extend(keys.iter().filter(|&key| !list.iter().any(|old| means(key, old))).map(in_words));
-        list.retain(|old| !keys.iter().any(|key| means(key, old)));
+        self.missing.extend(keys.iter().filter(|&key| !list.iter().any(|old| is_match(key, old))).map(describe));
+        list.retain(|old| !keys.iter().any(|key| is_match(key, old)));
     }
 
-    fn edit_list(&mut self, what: &str, list: &mut Vec<String>, change: &Change<String, String>) {
-        self.remove_by_key(what, list, &change.removed, |key, old| old == key);
+    fn edit_list(&mut self, noun: &str, list: &mut Vec<String>, change: &Change<String, String>) {
+        self.remove_by_key(noun, list, &change.removed, |key, old| old == key);
         append_missing_items(list, change.added.iter().cloned());
     }
 
     fn edit_map(
         &mut self,
-        what: &str,
+        noun: &str,
         pairs: &mut BTreeMap<String, String>,
         change: &Change<String, (String, String)>,
     ) {
-        let mut kept: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
-        self.remove_by_key(what, &mut kept, &change.removed, |key, old| old.0 == key);
-        pairs.extend(kept.into_iter().chain(change.added.iter().cloned()));
+        let mut remaining: Vec<(String, String)> = mem::take(pairs).into_iter().collect();
+        self.remove_by_key(noun, &mut remaining, &change.removed, |key, old| old.0 == key);
+        pairs.extend(remaining.into_iter().chain(change.added.iter().cloned()));
     }
 
     fn edit_file_references(
         &mut self,
-        what: &str,
+        noun: &str,
         files: &mut Vec<BlobReference>,
         change: &Change<String, docker::FileReference>,
         read: impl Fn(&docker::FileReference) -> Result<BlobReference>,
     ) -> Result<()> {
-        self.remove_by_key(what, files, &change.removed, |key, old| old.name == key);
+        self.remove_by_key(noun, files, &change.removed, |key, old| old.name == key);
         let added = change.added.iter().map(read).collect::<Result<Vec<_>>>()?;
-        // The same one anew, with another owner or other permissions. Two different ones at one place are refused.
+        // Adding the same reference again updates its owner and permissions. Two different references with one target are rejected.
         upsert_in_place(files, added, |old, new| old.name == new.name && old.target == new.target);
         Ok(())
     }
 
     fn edit_hosts(&mut self, lines: &mut Vec<String>, change: &Change<Host, Host>) {
-        let in_words = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
+        let describe = |host: &Host| format!("host {} {}", host.name, host.address).trim_end().to_owned();
         *lines = lines.iter().flat_map(|line| split_aliases_if_removed(line, &change.removed)).collect();
-        self.remove_matching_items(lines, &change.removed, |host, line| matches_host(host, line), in_words);
+        self.remove_matching_items(lines, &change.removed, |host, line| matches_host(host, line), describe);
         append_missing_items(lines, change.added.iter().map(|host| format!("{} {}", host.address, host.name)));
     }
 
@@ -418,17 +433,17 @@ impl Editor {
         };
         let removed = read(&change.removed)?;
         self.remove_matching_items(ports, &removed, matches_port, describe_port);
-        let which = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
-        upsert_in_place(ports, read(&change.added)?, |old, new| which(old) == which(new));
+        let port_key = |port: &PortConfig| (port.protocol, port.target_port, port.published_port);
+        upsert_in_place(ports, read(&change.added)?, |old, new| port_key(old) == port_key(new));
         Ok(())
     }
 }
 
 /// Moves a capability one step, as Docker does: between dropped and added lies unspecified.
 fn move_capability(name: &str, from: &mut Vec<String>, to: &mut Vec<String>) {
-    let was_said = from.iter().any(|it| it == name);
+    let was_listed = from.iter().any(|it| it == name);
     from.retain(|it| it != name);
-    if !was_said || from.iter().any(|it| it == "ALL") {
+    if !was_listed || from.iter().any(|it| it == "ALL") {
         append_missing_items(to, std::iter::once(name.to_owned()));
     }
 }
@@ -439,8 +454,8 @@ fn strip_spaces(rule: &str) -> String {
 }
 
 fn matches_host(removed: &Host, line: &str) -> bool {
-    let mut words = line.split_whitespace();
-    let (address, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let mut fields = line.split_whitespace();
+    let (address, name) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
     name == removed.name && (removed.address.is_empty() || address == removed.address)
 }
 
@@ -481,9 +496,9 @@ fn append_missing_items(list: &mut Vec<String>, added: impl Iterator<Item = Stri
 /// Inserts items at the position of those they replace, for the same reason.
 pub(super) fn upsert_in_place<T>(list: &mut Vec<T>, added: Vec<T>, is_same: impl Fn(&T, &T) -> bool) {
     for new in added {
-        let place = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
+        let index = list.iter().position(|old| is_same(old, &new)).unwrap_or(list.len());
         list.retain(|old| !is_same(old, &new));
-        list.insert(place, new);
+        list.insert(index, new);
     }
 }
 
@@ -492,18 +507,18 @@ fn env_var_name(variable: &str) -> &str {
     variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
-/// Keeps the last value of each variable, at the place of its first.
+/// Keeps the last value of each variable, at the position of its first occurrence.
 pub fn dedup_env(variables: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut kept: Vec<String> = Vec::new();
-    let mut places = BTreeMap::new();
+    let mut unique: Vec<String> = Vec::new();
+    let mut indexes = BTreeMap::new();
     for variable in variables {
-        let place = *places.entry(env_var_name(&variable).to_owned()).or_insert(kept.len());
-        match kept.get_mut(place) {
+        let index = *indexes.entry(env_var_name(&variable).to_owned()).or_insert(unique.len());
+        match unique.get_mut(index) {
             Some(other) => *other = variable,
-            None => kept.push(variable),
+            None => unique.push(variable),
         }
     }
-    kept
+    unique
 }
 
 fn describe_port(port: &PortConfig) -> String {
@@ -533,7 +548,7 @@ mod tests {
         }
     }
 
-    fn words(text: &str) -> Vec<String> {
+    fn split_args(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
@@ -544,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_removed_goes_first() {
+    fn service_edit_applies_removals_before_additions() {
         let container = ContainerSpec {
             env: vec!["A=1".to_owned(), "B=2".to_owned()],
             hosts: vec!["10.0.0.1 db".to_owned(), "10.0.0.2 db".to_owned()],
@@ -583,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_added_again_changes_nothing_and_takes_nothing_away() {
+    fn service_edit_additions_are_idempotent_and_keep_existing_ports() {
         let edit = Edit {
             hosts: Change { removed: Vec::new(), added: vec![Host { name: "db".into(), address: "10.0.0.1".into() }] },
             cap_add: vec!["NET_ADMIN".to_owned()],
@@ -600,8 +615,8 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_gives_its_place_to_the_next() {
-        let asked = |name: &str, target: &str| docker::FileReference {
+    fn service_edit_reuses_secret_target_only_if_old_secret_is_removed() {
+        let secret_ref = |name: &str, target: &str| docker::FileReference {
             file: Some(docker::FileTarget { name: Some(target.to_owned()), ..docker::FileTarget::default() }),
             secret_name: Some(name.to_owned()),
             ..docker::FileReference::default()
@@ -611,16 +626,16 @@ mod tests {
             ..Edit::default()
         };
         let mut spec = ServiceSpec::default();
-        change(&[], vec![asked("old", "db")]).apply_edit(&mut spec).unwrap();
-        assert!(change(&[], vec![asked("new", "db")]).apply_edit(&mut spec.clone()).is_err());
-        change(&["old"], vec![asked("new", "db"), asked("new", "db")]).apply_edit(&mut spec).unwrap();
+        change(&[], vec![secret_ref("old", "db")]).apply_edit(&mut spec).unwrap();
+        assert!(change(&[], vec![secret_ref("new", "db")]).apply_edit(&mut spec.clone()).is_err());
+        change(&["old"], vec![secret_ref("new", "db"), secret_ref("new", "db")]).apply_edit(&mut spec).unwrap();
         let secrets = spec.task.unwrap().container.unwrap().secrets;
         let names: Vec<_> = secrets.iter().map(|secret| (secret.name.as_str(), secret.mode)).collect();
         assert_eq!(names, [("new", 0o444)]);
     }
 
     #[test]
-    fn options_that_nobody_speaks_of_stay_as_an_earlier_release_wrote_them() {
+    fn service_edit_does_not_normalize_untouched_security_options() {
         let written = ["seccomp=unconfined", "no-new-privileges=true"].map(str::to_owned);
         let container = ContainerSpec { security_opt: written.to_vec(), ..ContainerSpec::default() };
         let task = Some(TaskSpec { container: Some(container), ..TaskSpec::default() });
@@ -630,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_changes_nothing() {
+    fn empty_service_edit_changes_nothing() {
         let annotated = ServiceSpec { annotations: Some(Default::default()), ..ServiceSpec::default() };
         let mut spec = annotated.clone();
         Edit::default().apply_edit(&mut spec).unwrap();
@@ -639,26 +654,26 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_goes_and_comes_is_attached_anew() {
+    fn service_edit_removing_and_adding_network_replaces_attachment() {
         let network = |alias: &str| NetworkAttachmentSpec {
             target: "app".to_owned(),
             aliases: vec![alias.to_owned()],
             ..NetworkAttachmentSpec::default()
         };
-        let asked = |alias: &str| docker::NetworkAttachmentConfig {
+        let requested = |alias: &str| docker::NetworkAttachmentConfig {
             target: Some("app".to_owned()),
             aliases: Some(vec![alias.to_owned()]),
             ..docker::NetworkAttachmentConfig::default()
         };
         let task = TaskSpec { networks: vec![network("old")], ..TaskSpec::default() };
         let mut spec = ServiceSpec { task: Some(task), ..ServiceSpec::default() };
-        let networks = Change { removed: vec!["app".to_owned()], added: vec![asked("new"), asked("newer")] };
+        let networks = Change { removed: vec!["app".to_owned()], added: vec![requested("new"), requested("newer")] };
         Edit { networks, ..Edit::default() }.apply_edit(&mut spec).unwrap();
         assert_eq!(spec.task.unwrap().networks, [network("newer")]);
     }
 
     #[test]
-    fn only_who_has_a_number_of_tasks_is_given_another() {
+    fn service_edit_sets_replicas_but_rejects_them_for_global_mode() {
         let edit = Edit { replicas: Some(3), force: true, ..Edit::default() };
         let replicated = service_spec::Mode::Replicated(ReplicatedService { replicas: 1 });
         let mut spec = ServiceSpec { mode: Some(replicated), ..ServiceSpec::default() };
@@ -671,13 +686,13 @@ mod tests {
     }
 
     #[test]
-    fn the_last_value_of_a_variable_wins() {
+    fn duplicate_env_variable_keeps_last_value() {
         assert_eq!(dedup_env(["A=1", "B=2", "A=3"].map(str::to_owned)), ["A=3", "B=2"]);
     }
 
     #[test]
-    fn a_capability_is_taken_back_before_it_is_turned_round() {
-        let mut own = ContainerSpec::default();
+    fn cap_add_and_cap_drop_first_cancel_the_opposite_entry() {
+        let mut container = ContainerSpec::default();
         for (add, drop, expected) in [
             ("", "all", "/ALL"),
             ("all", "", "/"),
@@ -686,13 +701,14 @@ mod tests {
             ("all", "reset", "CAP_BPF ALL/"),
             ("", "bpf", "ALL/CAP_BPF"),
         ] {
-            Edit { cap_add: words(add), cap_drop: words(drop), ..Edit::default() }.apply_capabilities(&mut own);
-            assert_eq!(format!("{}/{}", own.cap_add.join(" "), own.cap_drop.join(" ")), expected);
+            Edit { cap_add: split_args(add), cap_drop: split_args(drop), ..Edit::default() }
+                .apply_capabilities(&mut container);
+            assert_eq!(format!("{}/{}", container.cap_add.join(" "), container.cap_drop.join(" ")), expected);
         }
     }
 
     #[test]
-    fn what_is_added_again_keeps_its_place() {
+    fn re_added_service_secret_or_port_keeps_its_position() {
         let add = |name: &str, number: u32| {
             let secret = docker::FileReference { secret_name: Some(name.to_owned()), ..Default::default() };
             Edit {
@@ -710,22 +726,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_meant_goes_and_nothing_beside_it() {
+    fn service_edit_removes_only_matching_security_option_and_port() {
         let edit = Edit {
-            security_opt: Change { removed: words("no-new-privileges:true"), added: words("label=type:new") },
+            security_opt: Change { removed: split_args("no-new-privileges:true"), added: split_args("label=type:new") },
             ports: Change { removed: vec![published(30001)], added: Vec::new() },
             ..Edit::default()
         };
-        let mut own = ContainerSpec {
-            security_opt: words("label=level:s0 label=type:old no-new-privileges"),
+        let mut container = ContainerSpec {
+            security_opt: split_args("label=level:s0 label=type:old no-new-privileges"),
             ..ContainerSpec::default()
         };
-        edit.apply_to_container(&mut own, &mut Editor::default()).unwrap();
-        assert_eq!(own.security_opt, ["label=level:s0", "label=type:new"]);
-        let mut asked = vec![port(0), port(0)];
-        edit.resolve_removed_ports(&mut asked, &[port(30000), port(30001)]).unwrap();
-        Editor::default().edit_ports(&mut asked, &edit.ports).unwrap();
-        assert_eq!(asked, [port(0)]);
+        edit.apply_to_container(&mut container, &mut Editor::default()).unwrap();
+        assert_eq!(container.security_opt, ["label=level:s0", "label=type:new"]);
+        let mut requested = vec![port(0), port(0)];
+        edit.resolve_removed_ports(&mut requested, &[port(30000), port(30001)]).unwrap();
+        Editor::default().edit_ports(&mut requested, &edit.ports).unwrap();
+        assert_eq!(requested, [port(0)]);
     }
 
     #[test]
@@ -736,7 +752,7 @@ mod tests {
             ..Default::default()
         };
         let edit = |removed: &str, added| Edit {
-            volume_backups: Change { removed: words(removed), added },
+            volume_backups: Change { removed: split_args(removed), added },
             ..Edit::default()
         };
         let mut spec = ServiceSpec::default();

@@ -23,7 +23,7 @@ pub struct Pinning {
     pub no_resolve: bool,
     /// As `no_resolve`, and leave the name as it is written.
     pub as_named: bool,
-    /// Send the caller's credentials along.
+    /// Send the caller's registry credentials with the service.
     pub with_auth: bool,
     /// If the caller sends no credentials, an updated service reuses those of its previous specification.
     pub with_previous_auth: bool,
@@ -126,12 +126,12 @@ impl Swarm {
         }
     }
 
-    /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_away`, a local image
+    /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_unreachable`, a local image
     /// pulled from the tag's registry is not used: the registry will soon tell the nodes whether there is a newer one.
-    async fn find_image_on_nodes(&self, reference: &Reference, is_away: bool) -> (Option<PeerImage>, String) {
+    async fn find_image_on_nodes(&self, reference: &Reference, is_unreachable: bool) -> (Option<PeerImage>, String) {
         let (engine, tag) = (self.engine().clone(), reference.clone());
-        let known = run_blocking(move || Ok(engine.runtime()?.images().is_from_registry(&tag)?));
-        if is_away && reference.digest().is_none() && known.await.unwrap_or_default() {
+        let from_registry = run_blocking(move || Ok(engine.runtime()?.images().is_from_registry(&tag)?));
+        if is_unreachable && reference.digest().is_none() && from_registry.await.unwrap_or_default() {
             return (None, unpinned_image_warning(&reference.familiar_reference()));
         }
         if let Some(shared) = self.offer_local_image(reference).await {
@@ -191,24 +191,24 @@ impl Swarm {
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar_reference();
-    let pinned = |places: ImagePlaces| Some((reference.with_digest(places.digest.parse().ok()?), places));
+    let pinned = |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
     let mut found: Vec<(Reference, ImagePlaces)> = found.into_iter().filter_map(pinned).collect();
-    found.sort_by_key(|(_, places)| Reverse((places.managers.len(), places.here.len())));
-    let is_sure = |places: &ImagePlaces| reference.digest().is_some() || !places.managers.is_empty();
-    let sure = found.iter().filter(|(_, places)| is_sure(places)).count();
+    found.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
+    let is_trusted = |locations: &ImagePlaces| reference.digest().is_some() || !locations.managers.is_empty();
+    let trusted_count = found.iter().filter(|(_, locations)| is_trusted(locations)).count();
     let warning = match found.as_slice() {
         [] => return (None, unpinned_image_warning(&name)),
-        [(pinned, places), others @ ..] if sure == 1 => {
-            let mut warning = shared_image_warning(&name, &holder_node_name(places));
+        [(pinned, locations), others @ ..] if trusted_count == 1 => {
+            let mut warning = shared_image_warning(&name, &holder_node_name(locations));
             if !others.is_empty() {
                 warning += &format!("Other nodes have other images of that name:\n{}", format_image_choices(others));
             }
-            return (Some((pinned.clone(), places.platforms.clone())), warning);
+            return (Some((pinned.clone(), locations.platforms.clone())), warning);
         }
-        [(pinned, places)] => format!(
+        [(pinned, locations)] => format!(
             "image {name} could not be accessed on a registry, and\nno manager has it. Node {} has an image of that name:\nto \
              run that one on all nodes, name it as\n{}\n",
-            holder_node_name(places),
+            holder_node_name(locations),
             pinned.familiar_reference()
         ),
         several => format!(
@@ -221,21 +221,21 @@ fn choose_peer_image(reference: &Reference, found: Vec<ImagePlaces>) -> (Option<
 }
 
 /// The name of a node that has the image, escaped because the node chooses it and could forge part of the message.
-fn holder_node_name(places: &ImagePlaces) -> String {
-    let name = places.managers.first().or(places.here.first());
+fn holder_node_name(locations: &ImagePlaces) -> String {
+    let name = locations.managers.first().or(locations.here.first());
     name.map(|name| name.escape_debug().to_string()).unwrap_or_default()
 }
 
-/// A line for each of the first images.
+/// Formats the first few images, one per line.
 fn format_image_choices(images: &[(Reference, ImagePlaces)]) -> String {
-    let line = |(pinned, places): &(Reference, ImagePlaces)| {
-        format!("{} on {}\n", pinned.familiar_reference(), holder_node_name(places))
+    let line = |(pinned, locations): &(Reference, ImagePlaces)| {
+        format!("{} on {}\n", pinned.familiar_reference(), holder_node_name(locations))
     };
     images.iter().take(CHOICES_MAX).map(line).collect()
 }
 
-fn shared_image_warning(name: &str, place: &str) -> String {
-    format!("image {name} could not be accessed on a registry. All\nnodes will copy it from {place}.\n")
+fn shared_image_warning(name: &str, node: &str) -> String {
+    format!("image {name} could not be accessed on a registry. All\nnodes will copy it from {node}.\n")
 }
 
 /// Docker's warning for an image that could not be pinned.
@@ -250,7 +250,7 @@ fn to_proto_platform(skep_image::Platform { os, architecture, .. }: skep_image::
     Platform { architecture, os }
 }
 
-/// `None` where the image is given by its id.
+/// Returns `None` if the image is specified by ID.
 fn parse_image_reference(container: &ContainerSpec) -> Result<Option<Reference>> {
     if ImageId::from_full_id(&container.image).is_some() {
         return Ok(None);
@@ -263,24 +263,24 @@ fn parse_image_reference(container: &ContainerSpec) -> Result<Option<Reference>>
 fn mark_credentials_refused(container: &mut ContainerSpec, failure: &PullError) -> bool {
     let header = URL_SAFE.decode(&container.registry_auth).unwrap_or_default();
     if let PullError::Registry(RegistryError::Unauthorized { .. } | RegistryError::Denied { .. }) = failure
-        && let Ok(mut said) = serde_json::from_slice::<serde_json::Map<_, _>>(&header)
+        && let Ok(mut auth) = serde_json::from_slice::<serde_json::Map<_, _>>(&header)
     {
-        said.insert("refused".to_owned(), true.into());
-        container.registry_auth = URL_SAFE.encode(serde_json::Value::Object(said).to_string());
+        auth.insert("refused".to_owned(), true.into());
+        container.registry_auth = URL_SAFE.encode(serde_json::Value::Object(auth).to_string());
         return true;
     }
     false
 }
 
-/// Sends the caller's credentials along.
+/// Attaches the caller's registry credentials to the container spec.
 async fn attach_credentials(
     container: &mut ContainerSpec,
     reference: &Reference,
     registries: &PullOptions,
 ) -> Result<()> {
-    let given = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
-    let sent = match given {
-        Some(given) => Some(given.clone()),
+    let explicit = registries.credentials.as_ref().or(registries.registry_credentials.as_ref());
+    let sent = match explicit {
+        Some(explicit) => Some(explicit.clone()),
         None => registries.stored_credentials(reference).await?,
     };
     container.registry_login.clear();
@@ -307,26 +307,26 @@ pub(super) fn keep_previous_image_digest(task: &mut TaskSpec, present: Option<&T
 mod tests {
     use super::*;
 
-    fn digest(of: &str) -> String {
-        skep_image::Digest::of(of.as_bytes()).to_string()
+    fn digest(content: &str) -> String {
+        skep_image::Digest::of(content.as_bytes()).to_string()
     }
 
-    /// An image on these nodes, of which those with an `m` are managers.
-    fn places(of: &str, nodes: &[&str]) -> ImagePlaces {
-        let here: Vec<String> = nodes.iter().map(|node| (*node).to_owned()).collect();
-        let managers = here.iter().filter(|node| node.starts_with('m')).cloned().collect();
-        ImagePlaces { digest: digest(of), here, managers, ..ImagePlaces::default() }
+    /// An image stored on `nodes`; names that start with `m` are managers.
+    fn places(content: &str, nodes: &[&str]) -> ImagePlaces {
+        let holders: Vec<String> = nodes.iter().map(|node| (*node).to_owned()).collect();
+        let managers = holders.iter().filter(|node| node.starts_with('m')).cloned().collect();
+        ImagePlaces { digest: digest(content), here: holders, managers, ..ImagePlaces::default() }
     }
 
     fn judged(name: &str, found: &[(&str, &[&str])]) -> (Option<String>, String) {
-        let found = found.iter().map(|(of, nodes)| places(of, nodes)).collect();
+        let found = found.iter().map(|(content, nodes)| places(content, nodes)).collect();
         let (shared, warning) = choose_peer_image(&name.parse().unwrap(), found);
         (shared.map(|(pinned, _)| pinned.familiar_reference()), warning)
     }
 
     #[test]
-    fn a_tag_is_believed_of_managers_alone() {
-        let [a, b] = ["a", "b"].map(|of| format!("web:1@{}", digest(of)));
+    fn peer_image_tag_is_trusted_only_from_managers() {
+        let [a, b] = ["a", "b"].map(|content| format!("web:1@{}", digest(content)));
         let (shared, warning) = judged("web:1", &[("a", &["w1", "m2", "m3"])]);
         assert!(shared.as_ref() == Some(&a) && warning.ends_with("copy it from m2.\n"), "{shared:?} {warning}");
         let (shared, warning) = judged("web:1", &[("a", &["w1", "w2"]), ("b", &["m2"])]);
@@ -341,14 +341,14 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_image_of_a_digest_need_not_be_believed() {
+    fn peer_image_pinned_by_digest_may_come_from_worker() {
         let pinned = format!("web:1@{}", digest("a"));
         let (shared, warning) = judged(&pinned, &[("a", &["w1"])]);
         assert!(shared == Some(pinned) && warning.contains("from w1."), "{shared:?} {warning}");
     }
 
     #[test]
-    fn three_of_several_images_are_named() {
+    fn ambiguous_peer_image_warning_lists_at_most_three_choices() {
         let workers: [(&str, &[&str]); 4] = [("a", &["w1"]), ("b", &["w2"]), ("c", &["w3"]), ("d", &["w4", "w\n5"])];
         let (shared, warning) = judged("web", &workers);
         assert!(shared.is_none() && warning.contains("different images"), "{warning}");
@@ -358,15 +358,17 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_that_cannot_be_resolved_keeps_its_digest() {
-        let of = |image: &str| {
+    fn unresolvable_service_image_tag_keeps_previous_digest() {
+        let task_with = |image: &str| {
             let container = ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() };
             TaskSpec { container: Some(container), ..TaskSpec::default() }
         };
-        for (asked, kept) in [("web:1", "web:1@sha256:a"), ("web:2", "web:2"), ("web:1@sha256:b", "web:1@sha256:b")] {
-            let mut task = of(asked);
-            keep_previous_image_digest(&mut task, Some(&of("web:1@sha256:a")), String::new());
-            assert_eq!(task.container.unwrap().image, kept);
+        for (requested, expected) in
+            [("web:1", "web:1@sha256:a"), ("web:2", "web:2"), ("web:1@sha256:b", "web:1@sha256:b")]
+        {
+            let mut task = task_with(requested);
+            keep_previous_image_digest(&mut task, Some(&task_with("web:1@sha256:a")), String::new());
+            assert_eq!(task.container.unwrap().image, expected);
         }
     }
 }

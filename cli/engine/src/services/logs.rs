@@ -90,7 +90,7 @@ pub struct LogOrigin {
 pub enum ServiceLog {
     /// A line of output.
     Line(ServiceLogLine),
-    /// Why lines are missing from here on, for the user.
+    /// A message for the user that explains why lines are missing from this point on.
     Notice(String),
 }
 
@@ -103,11 +103,11 @@ pub struct ServiceLogLine {
     pub task_id: String,
     /// The node ID.
     pub node_id: String,
-    /// When it was written, by that node's clock.
+    /// When the line was written, by the clock of the task's node.
     pub time: Option<Timestamp>,
     /// The stream that it was written to.
     pub stream: LogStream,
-    /// With its newline, where it has one.
+    /// The line, including its newline if it has one.
     pub line: Vec<u8>,
 }
 
@@ -120,8 +120,8 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`]; the stream yields an error if the logs end up incomplete.
-    pub async fn service_logs(&self, name: &str, asked: &ReadServiceLogs) -> Result<ServiceLogs> {
-        Ok(self.read_logs(to_request(name, asked)).await?.map_ok(|found| found.item).boxed())
+    pub async fn service_logs(&self, name: &str, options: &ReadServiceLogs) -> Result<ServiceLogs> {
+        Ok(self.read_logs(to_request(name, options)).await?.map_ok(|found| found.item).boxed())
     }
 
     /// As [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
@@ -163,16 +163,16 @@ impl Swarm {
     }
 
     async fn read_logs(&self, request: ServiceLogsRequest) -> Result<BoxStream<'static, Result<FoundLog>>> {
-        let answers = self.client().service_logs(request.clone()).await;
+        let responses = self.client().service_logs(request.clone()).await;
         let not_found = || format!("no such task or service: {}", request.r#ref);
-        let answers = answers.map_err(|error| replace_not_found_message(error, not_found))?;
+        let responses = responses.map_err(|error| replace_not_found_message(error, not_found))?;
         let reading = ServiceLogReader {
             client: self.client().clone(),
             request,
-            answers: Some(answers),
-            is_first_answer: true,
-            said: VecDeque::new(),
-            begun: BTreeMap::new(),
+            responses: Some(responses),
+            is_first_response: true,
+            queued: VecDeque::new(),
+            partial_lines: BTreeMap::new(),
         };
         Ok(stream::unfold(reading, async |mut reading| Some((reading.next_log_item().await?, reading))).boxed())
     }
@@ -202,69 +202,69 @@ struct ServiceLogReader {
     client: Client,
     /// Sent again to the next leader if the current one is lost.
     request: ServiceLogsRequest,
-    /// `None` after the end.
-    answers: Option<Answers<ServiceLogsResponse>>,
-    is_first_answer: bool,
-    said: VecDeque<FoundLog>,
+    /// `None` once the stream has ended.
+    responses: Option<Answers<ServiceLogsResponse>>,
+    is_first_response: bool,
+    queued: VecDeque<FoundLog>,
     /// Incomplete long lines, by task and stream.
-    begun: BTreeMap<(String, u32), LogMessage>,
+    partial_lines: BTreeMap<(String, u32), LogMessage>,
 }
 
 impl ServiceLogReader {
     async fn next_log_item(&mut self) -> Option<Result<FoundLog>> {
         loop {
-            if let Some(said) = self.said.pop_front() {
-                return Some(Ok(said));
+            if let Some(queued) = self.queued.pop_front() {
+                return Some(Ok(queued));
             }
-            let answer = self.answers.as_mut()?.next().await;
-            let is_unsearched = matches!(answer, None | Some(Ok(ServiceLogsResponse { searches: false, .. })));
-            if std::mem::take(&mut self.is_first_answer)
+            let response = self.responses.as_mut()?.next().await;
+            let is_unsearched = matches!(response, None | Some(Ok(ServiceLogsResponse { searches: false, .. })));
+            if std::mem::take(&mut self.is_first_response)
                 && is_unsearched
                 && let Some(search) = &self.request.search
             {
                 if search.pattern.is_some() || search.until_ns.is_some() && self.request.tail >= 0 {
-                    self.answers = None;
+                    self.responses = None;
                     return Some(Err(old_leader_error()));
                 }
                 self.queue_notice("the leader is too old to read the logs of removed tasks".to_owned());
             }
-            match answer {
-                Some(Ok(answer)) => self.queue_response_lines(answer),
+            match response {
+                Some(Ok(response)) => self.queue_response_lines(response),
                 Some(Err(error)) if self.request.follow && error.is_retryable() => {
-                    // From the line after the last one on.
+                    // Resume after the last line received.
                     match retry_request(error, || self.client.service_logs(self.request.clone())).await {
-                        Ok(answers) => (self.answers, self.is_first_answer) = (Some(answers), true),
+                        Ok(responses) => (self.responses, self.is_first_response) = (Some(responses), true),
                         Err(error) => {
-                            self.answers = None;
+                            self.responses = None;
                             return Some(Err(error.into()));
                         }
                     }
                 }
                 Some(Err(error)) => {
-                    self.answers = None;
+                    self.responses = None;
                     return Some(Err(error.into()));
                 }
                 None => {
-                    self.answers = None;
-                    self.said.extend(std::mem::take(&mut self.begun).into_values().map(to_found_line));
+                    self.responses = None;
+                    self.queued.extend(std::mem::take(&mut self.partial_lines).into_values().map(to_found_line));
                 }
             }
         }
     }
 
-    fn queue_response_lines(&mut self, answer: ServiceLogsResponse) {
+    fn queue_response_lines(&mut self, response: ServiceLogsResponse) {
         // An old leader ignores it.
         let until = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
-        for message in answer.messages.into_iter().filter(|message| message.timestamp_ns <= until) {
+        for message in response.messages.into_iter().filter(|message| message.timestamp_ns <= until) {
             if self.request.last_ns.is_empty() {
                 self.report_short_id_match(&message);
             }
             let last = self.request.last_ns.entry(message.task_id.clone()).or_insert(message.timestamp_ns);
             *last = message.timestamp_ns.max(*last);
-            self.said.extend(reassemble_line(&mut self.begun, message).map(to_found_line));
+            self.queued.extend(reassemble_line(&mut self.partial_lines, message).map(to_found_line));
         }
-        if !answer.notice.is_empty() {
-            self.queue_notice(answer.notice);
+        if !response.notice.is_empty() {
+            self.queue_notice(response.notice);
         }
     }
 
@@ -284,15 +284,15 @@ impl ServiceLogReader {
     }
 
     fn queue_notice(&mut self, notice: String) {
-        self.said.push_back(FoundLog { item: ServiceLog::Notice(notice), origin: None });
+        self.queued.push_back(FoundLog { item: ServiceLog::Notice(notice), origin: None });
     }
 }
 
 /// Returns the line that this message completes, if any: the log splits long lines.
-fn reassemble_line(begun: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
+fn reassemble_line(partial_lines: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
     let key = (message.task_id.clone(), message.stream);
     let goes_on = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");
-    let line = match begun.remove(&key) {
+    let line = match partial_lines.remove(&key) {
         Some(mut line) => {
             line.data.extend(message.data);
             line
@@ -300,7 +300,7 @@ fn reassemble_line(begun: &mut BTreeMap<(String, u32), LogMessage>, message: Log
         None => message,
     };
     if goes_on && line.data.len() < LINE_BYTES_MAX {
-        begun.insert(key, line);
+        partial_lines.insert(key, line);
         return None;
     }
     Some(line)

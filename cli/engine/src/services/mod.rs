@@ -140,7 +140,7 @@ enum UpdatePurpose {
 }
 
 impl Swarm {
-    /// Makes a service: checks it, pins its image, names it if it has no name.
+    /// Creates a service: validates it, pins its image, and generates a name if it has none.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::Conflict`] for a name that is taken.
@@ -249,12 +249,12 @@ impl Swarm {
             attempt += 1;
             match self.client().create_service(request).await {
                 Err(error) if nameless && attempt < NAME_ATTEMPTS_MAX && error.kind() == ErrorKind::Conflict => {}
-                made => return Ok(made?.service.unwrap_or_default()),
+                created => return Ok(created?.service.unwrap_or_default()),
             }
         }
     }
 
-    /// One service.
+    /// Inspects a service.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`].
@@ -265,8 +265,8 @@ impl Swarm {
             status.runs = Some(found.runs.iter().map(service_to_docker::to_docker_job_run).collect())
                 .filter(|runs: &Vec<_>| !runs.is_empty());
         }
-        let kept: Vec<_> = found.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
-        service.endpoint.kept_ports = Some(kept).filter(|kept| !kept.is_empty());
+        let conflicts: Vec<_> = found.kept_ports.iter().map(service_to_docker::to_docker_conflicting_port).collect();
+        service.endpoint.kept_ports = Some(conflicts).filter(|conflicts| !conflicts.is_empty());
         Ok(service)
     }
 
@@ -320,7 +320,7 @@ impl Swarm {
         Ok(Changed { id, warnings })
     }
 
-    /// Gives a service the caller's credentials for its registry, and nothing else.
+    /// Replaces a service's registry credentials with the caller's, and changes nothing else.
     pub(crate) async fn renew_credentials(&self, name: &str, registries: &PullOptions) -> Result<()> {
         let renewed = self.update_service_with_retry(name, UpdatePurpose::LogIn, async |_, spec| {
             self.attach_and_verify_credentials(spec.task.get_or_insert_default(), registries).await.map(drop)
@@ -419,8 +419,8 @@ impl Swarm {
         let limits =
             scaled.spec.and_then(|spec| spec.autoscale).map(|limits| limits.min_replicas..=limits.max_replicas);
         let warning = limits.filter(|limits| !limits.contains(&replicas)).map(|limits| {
-            let (least, most) = limits.into_inner();
-            format!("{name} keeps between {least} and {most} tasks: change that by --autoscale-min and --autoscale-max")
+            let (min, max) = limits.into_inner();
+            format!("{name} keeps between {min} and {max} tasks: change that by --autoscale-min and --autoscale-max")
         });
         Ok(Changed { id: scaled.id, warnings: warning.into_iter().collect() })
     }
@@ -454,12 +454,12 @@ impl Swarm {
     /// update is paused.
     pub async fn rebalance_service(&self, name: &str, parallelism: u64) -> Result<Changed> {
         let request = RebalanceServiceRequest { r#ref: name.to_owned(), parallelism };
-        let asked = self.client().rebalance_service(request).await;
-        let id = asked.map_err(|error| replace_not_found_message(error, || not_found_message(name)))?.id;
+        let response = self.client().rebalance_service(request).await;
+        let id = response.map_err(|error| replace_not_found_message(error, || not_found_message(name)))?.id;
         Ok(Changed { id, warnings: Vec::new() })
     }
 
-    /// Waits until what [`Swarm::rebalance_service`] asked for is done; returns how many tasks were moved.
+    /// Waits for the rebalance requested by [`Swarm::rebalance_service`] to finish; returns how many tasks were moved.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if the service is removed, [`ErrorKind::Unavailable`] if the managers become
@@ -467,8 +467,8 @@ impl Swarm {
     pub async fn wait_for_rebalance(&self, service: &str) -> Result<u64> {
         let mut watched = self.watch_service_changes(service).await?;
         while let Some(message) = watched.next().await {
-            let seen = message?;
-            let Some(service) = seen.service.filter(|_| !seen.removed) else {
+            let snapshot = message?;
+            let Some(service) = snapshot.service.filter(|_| !snapshot.removed) else {
                 return Err(Error::not_found("the service was removed"));
             };
             let last = service.rebalance.unwrap_or_default();
@@ -485,21 +485,22 @@ impl Swarm {
     /// Returns an error if the rebalance requested at that time was abandoned.
     async fn check_rebalance_outcome(&self, service: model::Service, requested_at_ns: i64) -> Result<()> {
         let name = &service.spec.annotations.name;
-        let given_up = |why: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {why}")));
+        let aborted =
+            |reason: String| Err(Error::conflict(format!("service {name}: no more tasks are moved, as {reason}")));
         let state = service.update_status.as_ref().map(|status| status.state);
         if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused | UpdateState::Canary)) {
-            return given_up("its update is paused: promote it, update it again or roll it back first".to_owned());
+            return aborted("its update is paused: promote it, update it again or roll it back first".to_owned());
         }
         let request = ListTasksRequest { service_ids: vec![service.id.to_string()], ..ListTasksRequest::default() };
         let tasks = self.client().list_tasks(request).await?.tasks;
         let tasks: Vec<model::Task> = tasks.into_iter().map(Into::into).collect();
         match model::Task::should_stop_rebalance(&tasks, requested_at_ns) {
-            true => given_up(format!("one of them fails: see `skep service ps {name}`")),
+            true => aborted(format!("one of them fails: see `skep service ps {name}`")),
             false => Ok(()),
         }
     }
 
-    /// Removes a service; its tasks end in the background.
+    /// Removes a service; its tasks stop in the background.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`].
@@ -511,9 +512,9 @@ impl Swarm {
 }
 
 /// An update request for the observed version of the service.
-fn versioned_update_request(seen: &Service) -> UpdateServiceRequest {
-    let version = seen.meta.unwrap_or_default().version;
-    UpdateServiceRequest { r#ref: seen.id.clone(), version, ..UpdateServiceRequest::default() }
+fn versioned_update_request(service: &Service) -> UpdateServiceRequest {
+    let version = service.meta.unwrap_or_default().version;
+    UpdateServiceRequest { r#ref: service.id.clone(), version, ..UpdateServiceRequest::default() }
 }
 
 /// A service's previous specification.
@@ -541,7 +542,7 @@ fn not_found_message(name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn wanted(filters: &[(&str, &str)]) -> Result<bool> {
+    fn matches_filters(filters: &[(&str, &str)]) -> Result<bool> {
         let mut request = ListServices::default();
         for (key, value) in filters {
             request.filters.add(*key, *value);
@@ -555,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_narrow_a_list() {
+    fn service_list_filters_select_matching_services() {
         for (filters, expected) in [
             (vec![], true),
             (vec![("id", "ab")], true),
@@ -568,8 +569,8 @@ mod tests {
             (vec![("runtime", "container")], true),
             (vec![("runtime", "plugin")], false),
         ] {
-            assert_eq!(wanted(&filters).unwrap(), expected, "{filters:?}");
+            assert_eq!(matches_filters(&filters).unwrap(), expected, "{filters:?}");
         }
-        assert_eq!(wanted(&[("image", "x")]).unwrap_err().kind(), ErrorKind::BadArgument);
+        assert_eq!(matches_filters(&[("image", "x")]).unwrap_err().kind(), ErrorKind::BadArgument);
     }
 }

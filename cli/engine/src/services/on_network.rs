@@ -49,10 +49,11 @@ fn network_services_to_json(
 ) -> Map<String, Value> {
     let mut all = Map::new();
     for service in services {
-        let own = tasks.iter().map(|listed| &listed.task).filter(|task| task.service_id.as_ref() == Some(&service.id));
-        let own = own.filter_map(|task| Some((task, task_address_on_network(network, task)?)));
+        let service_tasks =
+            tasks.iter().map(|listed| &listed.task).filter(|task| task.service_id.as_ref() == Some(&service.id));
+        let service_tasks = service_tasks.filter_map(|task| Some((task, task_address_on_network(network, task)?)));
         let running: Vec<Value> =
-            own.map(|(task, address)| network_task_to_json(service.name(), task, address, nodes)).collect();
+            service_tasks.map(|(task, address)| network_task_to_json(service.name(), task, address, nodes)).collect();
         let mut addresses = service.endpoint.virtual_ips.iter().flatten();
         let address = addresses.find(|address| address.network_id.as_deref() == Some(network));
         if address.is_some() || !running.is_empty() {
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_are_shown_where_they_are() {
+    fn verbose_network_inspect_lists_attached_services_and_tasks() {
         let service = |name: &str, endpoint: Value| -> Service {
             serde_json::from_value(json!({ "ID": name, "Spec": { "Name": name }, "Endpoint": endpoint })).unwrap()
         };
@@ -110,9 +111,9 @@ mod tests {
         let task = json!({ "ID": "t", "ServiceID": "web", "Slot": 1, "NodeID": "n", "NetworksAttachments": attached });
         let task = ListedTask { task: serde_json::from_value(task).unwrap(), ..ListedTask::default() };
         let nodes = BTreeMap::from([("n".to_owned(), "10.99.0.1".to_owned())]);
-        let told = network_services_to_json("app", &services, &[task], &nodes);
+        let response = network_services_to_json("app", &services, &[task], &nodes);
         assert_eq!(
-            Value::Object(told),
+            Value::Object(response),
             json!({ "web": {
                 "VIP": "10.0.1.2",
                 "Ports": ["Target: 80, Publish: 8080"],

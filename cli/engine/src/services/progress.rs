@@ -47,7 +47,7 @@ pub enum Event {
     Tasks(Tasks),
     /// The running and desired task counts.
     Overall {
-        /// How many run.
+        /// The number of running tasks.
         running: usize,
         /// The desired number of tasks.
         expected: usize,
@@ -86,7 +86,7 @@ pub struct JobProgress {
 /// The current task of each slot or node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tasks {
-    /// How many should run.
+    /// The desired number of tasks.
     pub expected: usize,
     /// Whether tasks are identified by node instead of by slot.
     pub on_nodes: bool,
@@ -107,11 +107,11 @@ pub struct Progress {
     pub state: Option<String>,
     /// Its progress step, out of [`Tasks::steps`].
     pub step: usize,
-    /// Why it failed or waits; empty where it does not.
+    /// Why the task failed or is waiting; otherwise empty.
     pub error: String,
 }
 
-/// Events until the service has converged; an error where it never will.
+/// Events until the service has converged, or an error if it never will.
 pub type Progresses = BoxStream<'static, Result<Event>>;
 
 impl Swarm {
@@ -126,7 +126,7 @@ impl Swarm {
             service: service.to_owned(),
             watched: self.watch_service_changes(service).await?,
             newest: ServiceSnapshot::default(),
-            is_told: false,
+            has_snapshot: false,
             tick: interval(TICK),
             convergence: Convergence::default(),
             events: VecDeque::new(),
@@ -153,17 +153,17 @@ impl Swarm {
         let first = self.client().watch_service(request.clone()).await?;
         let watching = Some((self.client().clone(), request, first));
         let watched = stream::unfold(watching, async |watching| {
-            let (client, request, mut answers) = watching?;
+            let (client, request, mut responses) = watching?;
             loop {
-                let again = match answers.next().await? {
-                    Ok(message) => return Some((Ok(message), Some((client, request, answers)))),
+                let reconnected = match responses.next().await? {
+                    Ok(message) => return Some((Ok(message), Some((client, request, responses)))),
                     Err(error) if error.is_retryable() => {
                         retry_request(error, || client.watch_service(request.clone())).await
                     }
                     Err(error) => Err(error),
                 };
-                match again {
-                    Ok(next) => answers = next,
+                match reconnected {
+                    Ok(next) => responses = next,
                     Err(error) => return Some((Err(error.into()), None)),
                 }
             }
@@ -180,11 +180,11 @@ impl Swarm {
         let mut unsettled = Vec::new();
         for service in services {
             let request = WatchServiceRequest { r#ref: service.clone(), ..WatchServiceRequest::default() };
-            let mut seen = ServiceSnapshot::default();
+            let mut snapshot = ServiceSnapshot::default();
             if let Some(message) = self.client().watch_service(request).await?.next().await {
-                seen.apply_watch_message(message?);
+                snapshot.apply_watch_message(message?);
             }
-            if !seen.has_converged(Timestamp::now()) {
+            if !snapshot.has_converged(Timestamp::now()) {
                 unsettled.push(service.clone());
             }
         }
@@ -209,7 +209,7 @@ impl ServiceSnapshot {
             *self = Self::default();
         }
         self.service = message.service.filter(|_| !message.removed).map(Service::from);
-        self.tasks.retain(|id, _| !message.gone_task_ids.iter().any(|gone| *id == gone.as_str()));
+        self.tasks.retain(|id, _| !message.gone_task_ids.iter().any(|removed_id| *id == removed_id.as_str()));
         self.tasks.extend(message.tasks.into_iter().map(Task::from).map(|task| (task.id.clone(), task)));
         self.nodes.extend(message.nodes.into_iter().map(Node::from).map(|node| (node.id.clone(), node)));
     }
@@ -236,13 +236,16 @@ impl ServiceSnapshot {
             state => state == TaskState::Complete && may_end,
         };
         let newest = self.tasks_of(service).newest_per_slot();
-        let are_all_there = match service.spec.mode {
+        let has_all_replicas = match service.spec.mode {
             Mode::Replicated(replicas) => u64::try_from(newest.len()) == Ok(service.effective_replicas(replicas)),
             _ => !newest.is_empty(),
         };
         let is_at_rest = !service.spec.mode.is_job() && !service.phase().is_active();
         has_ended
-            || is_at_rest && are_all_there && newest.values().all(is_well) && !self.tasks_of(service).are_all_outdated()
+            || is_at_rest
+                && has_all_replicas
+                && newest.values().all(is_well)
+                && !self.tasks_of(service).are_all_outdated()
     }
 }
 
@@ -254,7 +257,7 @@ struct ProgressStream {
     watched: BoxStream<'static, Result<WatchServiceResponse>>,
     newest: ServiceSnapshot,
     /// Whether a message has been received.
-    is_told: bool,
+    has_snapshot: bool,
     tick: Interval,
     convergence: Convergence,
     events: VecDeque<Event>,
@@ -296,7 +299,7 @@ impl ProgressStream {
             message = self.watched.next() => match message {
                 Some(message) => {
                     self.newest.apply_watch_message(message?);
-                    self.is_told = true;
+                    self.has_snapshot = true;
                     if self.is_global_run_skipped().await? {
                         self.events.push_back(Event::JobComplete);
                         self.ended = true;
@@ -307,10 +310,10 @@ impl ProgressStream {
                     "the manager ended the connection; use `skep service ps {}` to check progress", self.service
                 ))),
             },
-            // Cancel-safe: says so itself.
+            // Cancel-safe, as documented for `Interval::tick`.
             _ = self.tick.tick() => {}
         }
-        if self.is_told {
+        if self.has_snapshot {
             self.ended = self.convergence.evaluate_snapshot(&self.newest, Instant::now(), &mut self.events)?;
         }
         Ok(())
@@ -334,11 +337,12 @@ impl Convergence {
     /// Evaluates one snapshot of the service; returns true when finished.
     fn evaluate_snapshot(
         &mut self,
-        seen: &ServiceSnapshot,
+        snapshot: &ServiceSnapshot,
         now: Instant,
         events: &mut VecDeque<Event>,
     ) -> Result<bool> {
-        let Some(service) = &seen.service else {
+        // A service has converged only after all its tasks have run for the whole monitor period; any setback restarts that period.
+        let Some(service) = &snapshot.service else {
             return Err(Error::not_found("the service was removed"));
         };
         if service.spec.schedule.is_some() {
@@ -346,31 +350,31 @@ impl Convergence {
             return Ok(true);
         }
         if service.spec.mode.is_job() {
-            return report_job_progress(service, seen, events);
+            return report_job_progress(service, snapshot, events);
         }
         self.report_update_status(service, events)?;
         if let Some(status) = service.update_status.as_ref().filter(|status| status.state == UpdateState::Canary) {
-            let growth = seen.tasks_of(service).canary_scale_progress();
+            let growth = snapshot.tasks_of(service).canary_scale_progress();
             let growth = growth.map(|(running, expected)| Event::Overall { running, expected, rolling_back: false });
-            let is_there = growth.is_none();
-            if !is_there {
-                events.extend(pending_task_reason(seen).map(Event::Updating));
+            let canary_ready = growth.is_none();
+            if !canary_ready {
+                events.extend(pending_task_reason(snapshot).map(Event::Updating));
             }
             events.push_back(growth.unwrap_or_else(|| Event::Canary(status.message.clone())));
-            return Ok(is_there);
+            return Ok(canary_ready);
         }
         let monitor = monitor_period(service, self.rolling_back);
         if let Some(since) = self.converged_at
             && now.duration_since(since) >= monitor
         {
-            if let Some((cause, _)) = seen.tasks_of(service).final_failure() {
+            if let Some((cause, _)) = snapshot.tasks_of(service).final_failure() {
                 return Err(Error::conflict(cause));
             }
             events.push_back(Event::Converged(service.id.to_string()));
             events.extend(self.last_word.take().map(Event::RolledBack));
             return Ok(true);
         }
-        match (self.push_task_events(service, seen, events), self.converged_at) {
+        match (self.push_task_events(service, snapshot, events), self.converged_at) {
             (true, since) => {
                 let since = *self.converged_at.insert(since.unwrap_or(now));
                 events.push_back(Event::Verifying(ceil_seconds(monitor.saturating_sub(now.duration_since(since)))));
@@ -387,7 +391,7 @@ impl Convergence {
     /// Reports the update's status; fails if it is paused.
     fn report_update_status(&mut self, service: &Service, events: &mut VecDeque<Event>) -> Result<()> {
         let Some(status) = &service.update_status else { return Ok(()) };
-        let paused = |what: &str| Err(Error::conflict(format!("service {what} paused: {}", status.message)));
+        let paused = |operation: &str| Err(Error::conflict(format!("service {operation} paused: {}", status.message)));
         match status.state {
             UpdateState::Updating => {
                 self.rolling_back = false;
@@ -417,8 +421,8 @@ impl Convergence {
     }
 
     /// Emits task events; returns true when all desired tasks are running.
-    fn push_task_events(&self, service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
-        let all = seen.tasks_of(service);
+    fn push_task_events(&self, service: &Service, snapshot: &ServiceSnapshot, events: &mut VecDeque<Event>) -> bool {
+        let all = snapshot.tasks_of(service);
         let newest = all.newest_per_slot();
         let replicas = match service.spec.mode {
             Mode::Replicated(replicas) => Some(service.effective_replicas(replicas)),
@@ -433,7 +437,7 @@ impl Convergence {
             events.push_back(Event::NoTasks);
             return all.are_all_outdated() && !service.phase().is_active();
         }
-        let tasks = newest.iter().map(|(place, task)| task_progress(place, task, &seen.nodes)).collect();
+        let tasks = newest.iter().map(|(slot, task)| task_progress(slot, task, &snapshot.nodes)).collect();
         events.push_back(Event::Tasks(Tasks { expected, on_nodes, steps: STEPS, tasks }));
         events.push_back(Event::Overall { running, expected, rolling_back: self.rolling_back });
         let ended = newest.values().filter(|task| all.is_finished_without_restart(task)).count();
@@ -442,36 +446,36 @@ impl Convergence {
 }
 
 /// Why a task that should run is not running, if any task reports a reason.
-fn pending_task_reason(seen: &ServiceSnapshot) -> Option<String> {
-    let coming = seen.tasks.values().filter(|task| task.is_desired_to_run() && task.state() < TaskState::Running);
-    coming.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
+fn pending_task_reason(snapshot: &ServiceSnapshot) -> Option<String> {
+    let pending = snapshot.tasks.values().filter(|task| task.is_desired_to_run() && task.state() < TaskState::Running);
+    pending.flat_map(|task| [&task.status.err, &task.waits_for]).find(|reason| !reason.is_empty()).cloned()
 }
 
 /// Reports a job's current iteration; returns true when it is done.
-fn report_job_progress(service: &Service, seen: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
-    let places = seen.tasks_of(service).job_tasks();
+fn report_job_progress(service: &Service, snapshot: &ServiceSnapshot, events: &mut VecDeque<Event>) -> Result<bool> {
+    let by_slot = snapshot.tasks_of(service).job_tasks();
     let has_failed = |task: &Task| matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-    let completed = places.values().filter(|task| task.has_completed()).count();
-    let active = places.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
+    let completed = by_slot.values().filter(|task| task.has_completed()).count();
+    let active = by_slot.values().filter(|task| task.is_desired_to_run() && !task.has_completed()).count();
     let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
     // A stack's rollback restores a job's spec without running it.
-    let is_skipped = places.is_empty()
+    let is_skipped = by_slot.is_empty()
         && service.job_iteration().is_some()
         && service.job_status.is_some_and(|it| it.completions == 0);
     let (expected, active_max) = match service.spec.mode {
         Mode::ReplicatedJob(_) if is_skipped => (0, Some(0)),
         Mode::ReplicatedJob(job) => (count(job.total_completions), Some(count(job.max_concurrent))),
-        _ => (places.len(), None),
+        _ => (by_slot.len(), None),
     };
     let possible = active_max.map(|limit| limit.min(expected.saturating_sub(completed)));
     events.push_back(Event::Job(JobProgress { completed, expected, active: possible.map(|limit| (active, limit)) }));
-    if places.is_empty() && possible.is_none() {
+    if by_slot.is_empty() && possible.is_none() {
         return Ok(false);
     }
-    let tasks = places.iter().map(|(place, task)| Progress {
+    let tasks = by_slot.iter().map(|(slot, task)| Progress {
         state: Some(task.state().word().to_owned()),
         step: if task.has_completed() { JOB_STEPS } else { task_state_to_step(task.state()) },
-        ..task_progress(place, task, &seen.nodes)
+        ..task_progress(slot, task, &snapshot.nodes)
     });
     events.push_back(Event::Tasks(Tasks {
         expected,
@@ -483,28 +487,28 @@ fn report_job_progress(service: &Service, seen: &ServiceSnapshot, events: &mut V
         events.push_back(Event::JobComplete);
         return Ok(true);
     }
-    // A slot's next task is made together with the end of the one before.
-    let is_given_up = |task: &&Task| has_failed(task) || task.slot > 0 && !task.has_completed();
-    if active == 0 && places.len() == expected && places.values().any(is_given_up) {
-        let left = expected - completed;
-        return Err(Error::conflict(format!("the job failed: {left} out of {expected} tasks did not complete")));
+    // A slot's replacement task is created atomically with the end of its predecessor.
+    let has_failed_permanently = |task: &&Task| has_failed(task) || task.slot > 0 && !task.has_completed();
+    if active == 0 && by_slot.len() == expected && by_slot.values().any(has_failed_permanently) {
+        let incomplete = expected - completed;
+        return Err(Error::conflict(format!("the job failed: {incomplete} out of {expected} tasks did not complete")));
     }
     Ok(false)
 }
 
-fn task_progress(place: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progress {
-    let (place, node) = match place {
+fn task_progress(position: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Node>) -> Progress {
+    let (position, node) = match position {
         TaskSlot::Slot(slot) => (format!("{slot:020}"), None),
         TaskSlot::Node(id) => {
             let node = nodes.get(id).filter(|node| node.description.is_some());
             (id.to_string(), Some(node.map_or(id.to_string(), |node| node.hostname().to_owned())))
         }
     };
-    let on_its_way = task.is_desired_to_run() && task.state() <= TaskState::Running;
+    let is_active = task.is_desired_to_run() && task.state() <= TaskState::Running;
     Progress {
-        place,
+        place: position,
         node,
-        state: on_its_way.then(|| task.state().word().to_owned()),
+        state: is_active.then(|| task.state().word().to_owned()),
         step: task_state_to_step(task.state()),
         error: [&task.status.err, &task.waits_for, &task.volume_warning]
             .into_iter()
@@ -519,8 +523,8 @@ fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
 }
 
 /// Whole seconds, rounded up, at least one.
-fn ceil_seconds(left: Duration) -> u64 {
-    (left.as_secs() + u64::from(left.subsec_nanos() > 0)).max(1)
+fn ceil_seconds(remaining: Duration) -> u64 {
+    (remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0)).max(1)
 }
 
 fn task_state_to_step(state: TaskState) -> usize {

@@ -27,12 +27,12 @@ impl Swarm {
         &self,
         name: &str,
         version: u64,
-        asked: &docker::ServiceSpec,
+        requested: &docker::ServiceSpec,
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<Changed> {
         let service = self.find_service(name).await?;
-        let (spec, mut warnings) = self.prepare_replacement(&service, asked, registries, pinning).await?;
+        let (spec, mut warnings) = self.prepare_replacement(&service, requested, registries, pinning).await?;
         warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
         warnings.extend(self.changed_label_warnings(service.spec.as_ref(), &spec).await?);
         self.submit_replacement(&service, version, spec).await?;
@@ -43,16 +43,16 @@ impl Swarm {
     pub(crate) async fn prepare_replacement(
         &self,
         service: &Service,
-        asked: &docker::ServiceSpec,
+        requested: &docker::ServiceSpec,
         registries: &PullOptions,
         pinning: Pinning,
     ) -> Result<(ServiceSpec, Vec<String>)> {
         let present = service.spec.clone().unwrap_or_default();
         let name = present.annotations.as_ref().map_or("", |annotations| annotations.name.as_str());
-        let mut effective = asked.clone();
+        let mut effective = requested.clone();
         let mut warnings = super::drop_ignored_settings(&mut effective);
         let mut spec = merge_replacement_spec(&present, &effective)?;
-        self.record_request_form(&mut spec, asked).await?;
+        self.record_request_form(&mut spec, requested).await?;
         check::validate_service_spec(&spec)?;
         copy_registry_auth(
             &mut spec,
@@ -106,129 +106,134 @@ impl Swarm {
 }
 
 /// The specification that results when a client writes back what it has read.
-pub(super) fn merge_replacement_spec(present: &ServiceSpec, asked: &docker::ServiceSpec) -> Result<ServiceSpec> {
-    let mut asked = asked.clone();
-    let present = &stack_keys::reset_removed_keys(present, &mut asked);
-    let told = service_to_docker::to_docker_spec(Some(present));
-    keep_extension_fields(&mut asked, &told);
-    let mut spec = service_from_docker::to_proto_spec(&asked)?;
-    keep_unchanged_parts(&mut spec, present, &told);
+pub(super) fn merge_replacement_spec(stored: &ServiceSpec, requested: &docker::ServiceSpec) -> Result<ServiceSpec> {
+    let mut requested = requested.clone();
+    let stored = &stack_keys::reset_removed_keys(stored, &mut requested);
+    let current = service_to_docker::to_docker_spec(Some(stored));
+    keep_extension_fields(&mut requested, &current);
+    let mut spec = service_from_docker::to_proto_spec(&requested)?;
+    keep_unchanged_parts(&mut spec, stored, &current);
     Ok(spec)
 }
 
 /// Copies the fields that the request omits from the current specification.
 macro_rules! keep {
-    ($asked:expr, $told:expr, $($field:ident)+) => {$(
-        if $asked.$field.is_none() {
-            $asked.$field.clone_from(&$told.$field);
+    ($request:expr, $current:expr, $($field:ident)+) => {$(
+        if $request.$field.is_none() {
+            $request.$field.clone_from(&$current.$field);
         }
     )+};
 }
 
 /// Preserves skep's own fields, which Docker does not have.
-fn keep_extension_fields(asked: &mut docker::ServiceSpec, told: &docker::ServiceSpec) {
-    keep!(asked, told, schedule autoscale rebalance rebalance_parallelism after volume_affinity);
-    keep!(asked, told, volume_on_drain volume_backups routes);
-    keep_task_extension_fields(&mut asked.task_template, &told.task_template);
-    let configs =
-        [(&mut asked.update_config, &told.update_config), (&mut asked.rollback_config, &told.rollback_config)];
-    for (asked, told) in configs {
-        let Some(told) = told else { continue };
-        if told.progress_deadline.is_some() || told.canary.is_some() || told.max_unavailable.is_some() {
-            let asked = asked.get_or_insert_default();
-            keep!(asked, told, progress_deadline canary max_unavailable);
+fn keep_extension_fields(requested: &mut docker::ServiceSpec, current: &docker::ServiceSpec) {
+    keep!(requested, current, schedule autoscale rebalance rebalance_parallelism after volume_affinity);
+    keep!(requested, current, volume_on_drain volume_backups routes);
+    keep_task_extension_fields(&mut requested.task_template, &current.task_template);
+    let configs = [
+        (&mut requested.update_config, &current.update_config),
+        (&mut requested.rollback_config, &current.rollback_config),
+    ];
+    for (requested, current) in configs {
+        let Some(current) = current else { continue };
+        if current.progress_deadline.is_some() || current.canary.is_some() || current.max_unavailable.is_some() {
+            let requested = requested.get_or_insert_default();
+            keep!(requested, current, progress_deadline canary max_unavailable);
         }
     }
-    if let Some(told) = told.endpoint_spec.as_ref().filter(|it| it.balance.is_some() || it.idle_timeout.is_some()) {
-        let asked = asked.endpoint_spec.get_or_insert_default();
-        keep!(asked, told, balance idle_timeout);
+    if let Some(current) = current.endpoint_spec.as_ref().filter(|it| it.balance.is_some() || it.idle_timeout.is_some())
+    {
+        let requested = requested.endpoint_spec.get_or_insert_default();
+        keep!(requested, current, balance idle_timeout);
     }
-    if let (Some(asked), Some(told)) = (&mut asked.endpoint_spec, &told.endpoint_spec) {
-        // Clients leave out what is the default.
-        let which = |port: &docker::PortConfig| {
+    if let (Some(requested), Some(current)) = (&mut requested.endpoint_spec, &current.endpoint_spec) {
+        // Clients omit default values, so compare the converted ports.
+        let port_key = |port: &docker::PortConfig| {
             service_from_docker::to_proto_port(port)
                 .ok()
                 .map(|it| (it.protocol, it.target_port, it.publish_mode, it.published_port))
         };
-        for port in asked.ports.iter_mut().flatten() {
-            if let Some(told) = told.ports.iter().flatten().find(|told| which(told) == which(port)) {
-                keep!(port, told, host_ip source);
+        for port in requested.ports.iter_mut().flatten() {
+            if let Some(current) = current.ports.iter().flatten().find(|current| port_key(current) == port_key(port)) {
+                keep!(port, current, host_ip source);
             }
         }
     }
 }
 
-fn keep_task_extension_fields(asked: &mut docker::TaskSpec, told: &docker::TaskSpec) {
-    keep!(asked, told, single stop_drain);
-    for network in asked.networks.iter_mut().flatten() {
-        if let Some(told) = told.networks.iter().flatten().find(|told| told.target == network.target) {
-            keep!(network, told, virtual_address);
+fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker::TaskSpec) {
+    keep!(requested, current, single stop_drain);
+    for network in requested.networks.iter_mut().flatten() {
+        if let Some(current) = current.networks.iter().flatten().find(|current| current.target == network.target) {
+            keep!(network, current, virtual_address);
         }
     }
-    if let (Some(asked), Some(told)) = (&mut asked.container_spec, &told.container_spec) {
-        keep!(asked, told, privileged devices pid_mode ipc_mode userns_mode shm_size security_opt post_start pre_stop);
-        if let (Some(asked), Some(told)) = (&mut asked.privileges, &told.privileges) {
-            // Clients before docker 25 know SELinux alone.
-            keep!(asked, told, seccomp apparmor no_new_privileges);
+    if let (Some(requested), Some(current)) = (&mut requested.container_spec, &current.container_spec) {
+        keep!(requested, current, privileged devices pid_mode ipc_mode userns_mode shm_size security_opt post_start pre_stop);
+        if let (Some(requested), Some(current)) = (&mut requested.privileges, &current.privileges) {
+            // Clients before Docker 25 know only the SELinux settings.
+            keep!(requested, current, seccomp apparmor no_new_privileges);
         }
-        keep_secret_and_config_versions(&mut asked.secrets, &told.secrets);
-        keep_secret_and_config_versions(&mut asked.configs, &told.configs);
+        keep_secret_and_config_versions(&mut requested.secrets, &current.secrets);
+        keep_secret_and_config_versions(&mut requested.configs, &current.configs);
     }
     // A client that sends swappiness also knows the swap field.
-    if let (Some(asked), Some(told)) = (&mut asked.resources, &told.resources)
-        && asked.memory_swappiness.is_none()
+    if let (Some(requested), Some(current)) = (&mut requested.resources, &current.resources)
+        && requested.memory_swappiness.is_none()
     {
-        keep!(asked, told, swap_bytes memory_swappiness);
+        keep!(requested, current, swap_bytes memory_swappiness);
     }
-    if let (Some(asked), Some(told)) = (&mut asked.restart_policy, &told.restart_policy) {
-        keep!(asked, told, max_delay);
+    if let (Some(requested), Some(current)) = (&mut requested.restart_policy, &current.restart_policy) {
+        keep!(requested, current, max_delay);
     }
-    let preferences = asked.placement.as_mut().and_then(|placement| placement.preferences.as_mut());
-    if let (Some(asked), Some(told)) = (preferences, &told.placement) {
-        // An affinity comes back as a preference for nothing.
-        let nothing = docker::Preference::default();
-        if asked.contains(&nothing) {
-            asked.retain(|preference| *preference != nothing);
-            let liked = told.preferences.iter().flatten().filter(|preference| preference.affinity.is_some());
-            asked.extend(liked.cloned());
+    let preferences = requested.placement.as_mut().and_then(|placement| placement.preferences.as_mut());
+    if let (Some(requested), Some(current)) = (preferences, &current.placement) {
+        // A Docker client sends an affinity back as an empty preference.
+        let empty = docker::Preference::default();
+        if requested.contains(&empty) {
+            requested.retain(|preference| *preference != empty);
+            let affinities = current.preferences.iter().flatten().filter(|preference| preference.affinity.is_some());
+            requested.extend(affinities.cloned());
         }
     }
 }
 
 /// Preserves `content_version` and `on_change` of secret and config references.
 fn keep_secret_and_config_versions(
-    asked: &mut Option<Vec<docker::FileReference>>,
-    told: &Option<Vec<docker::FileReference>>,
+    requested: &mut Option<Vec<docker::FileReference>>,
+    current: &Option<Vec<docker::FileReference>>,
 ) {
-    for file in asked.iter_mut().flatten() {
-        let is_it = |told: &&docker::FileReference| {
-            (&told.secret_id, &told.config_id, &told.file) == (&file.secret_id, &file.config_id, &file.file)
+    for file in requested.iter_mut().flatten() {
+        let is_same = |current: &&docker::FileReference| {
+            (&current.secret_id, &current.config_id, &current.file) == (&file.secret_id, &file.config_id, &file.file)
         };
-        if let Some(told) = told.iter().flatten().find(is_it) {
-            keep!(file, told, content_version on_change);
+        if let Some(current) = current.iter().flatten().find(is_same) {
+            keep!(file, current, content_version on_change);
         }
         // A secret that is rotated by name remains an environment variable.
         let target = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
-        if let Some(told) = told.iter().flatten().find(|told| told.kind.is_some() && target(told) == target(file)) {
-            keep!(file, told, kind);
+        if let Some(current) =
+            current.iter().flatten().find(|current| current.kind.is_some() && target(current) == target(file))
+        {
+            keep!(file, current, kind);
         }
     }
 }
 
 /// Keeps the stored form of the parts whose Docker form is unchanged.
-fn keep_unchanged_parts(spec: &mut ServiceSpec, present: &ServiceSpec, told: &docker::ServiceSpec) {
+fn keep_unchanged_parts(spec: &mut ServiceSpec, stored: &ServiceSpec, current: &docker::ServiceSpec) {
     let now = service_to_docker::to_docker_spec(Some(spec));
-    if now.update_config == told.update_config {
-        spec.update = present.update;
+    if now.update_config == current.update_config {
+        spec.update = stored.update;
     }
-    if now.rollback_config == told.rollback_config {
-        spec.rollback = present.rollback;
+    if now.rollback_config == current.rollback_config {
+        spec.rollback = stored.rollback;
     }
-    let (task, before) = (spec.task.get_or_insert_default(), present.task.clone().unwrap_or_default());
-    if now.task_template.container_spec == told.task_template.container_spec {
+    let (task, before) = (spec.task.get_or_insert_default(), stored.task.clone().unwrap_or_default());
+    if now.task_template.container_spec == current.task_template.container_spec {
         task.container = before.container;
     }
-    if now.task_template.restart_policy == told.task_template.restart_policy {
+    if now.task_template.restart_policy == current.task_template.restart_policy {
         task.restart = before.restart;
     } else if let Some(limit) = before.restart.and_then(|policy| policy.delay_max_ns) {
         task.restart.get_or_insert_default().delay_max_ns.get_or_insert(limit);
@@ -258,13 +263,13 @@ mod tests {
 
     use super::*;
 
-    /// What docker's clients do not know.
+    /// Fields unknown to Docker clients.
     const UNKNOWN: &str = "Schedule Autoscale Rebalance After VolumeAffinity Single StopDrain Privileged PidMode \
                            UsernsMode ShmSize ContentVersion OnChange SwapBytes MemorySwappiness Canary HostIP Balance \
                            Affinity PostStart PreStop VirtualAddress VolumeOnDrain VolumeBackups Type Routes";
 
     fn present() -> ServiceSpec {
-        let asked = json!({
+        let request = json!({
             "Name": "web", "Labels": {"a": "b"}, "Rebalance": true, "After": [{"Service": "db"}],
             "VolumeAffinity": false, "VolumeOnDrain": "move", "Routes": ["web.localhost:80"],
             "VolumeBackups": [{"Volume": "data", "Target": "offsite", "Keep": {"Daily": 7}}],
@@ -291,7 +296,7 @@ mod tests {
                 "Balance": "source", "Ports": [{"TargetPort": 80, "PublishedPort": 8080, "HostIP": "10.0.0.1"}],
             },
         });
-        let mut spec = service_from_docker::to_proto_spec(&serde_json::from_value(asked).unwrap()).unwrap();
+        let mut spec = service_from_docker::to_proto_spec(&serde_json::from_value(request).unwrap()).unwrap();
         let task = spec.task.as_mut().unwrap();
         task.restart.as_mut().unwrap().delay_max_ns = Some(RESTART_DELAY_MAX_DEFAULT_NS);
         task.container.as_mut().unwrap().registry_login = "login".to_owned();
@@ -309,28 +314,34 @@ mod tests {
         }
     }
 
-    /// What a client of docker's writes back, with a change.
+    /// The spec after a Docker client has read it, applied `change` and written it back.
     fn written_back(change: impl FnOnce(&mut Value)) -> ServiceSpec {
-        let mut told = serde_json::to_value(service_to_docker::to_docker_spec(Some(&present()))).unwrap();
-        forget(&mut told);
-        change(&mut told);
-        merge_replacement_spec(&present(), &serde_json::from_value(told).unwrap()).unwrap()
+        let mut body = serde_json::to_value(service_to_docker::to_docker_spec(Some(&present()))).unwrap();
+        forget(&mut body);
+        change(&mut body);
+        merge_replacement_spec(&present(), &serde_json::from_value(body).unwrap()).unwrap()
     }
 
     #[test]
-    fn what_is_written_back_as_it_was_read_changes_nothing() {
-        let (same, present) = (written_back(|_| {}), present());
-        assert_eq!(service_to_docker::to_docker_spec(Some(&same)), service_to_docker::to_docker_spec(Some(&present)));
-        let (task, before) = (same.task.unwrap(), present.task.unwrap());
-        assert_eq!((task.container, task.restart, same.update), (before.container, before.restart, present.update));
+    fn service_spec_written_back_unmodified_changes_nothing() {
+        let (unchanged, present) = (written_back(|_| {}), present());
+        assert_eq!(
+            service_to_docker::to_docker_spec(Some(&unchanged)),
+            service_to_docker::to_docker_spec(Some(&present))
+        );
+        let (task, before) = (unchanged.task.unwrap(), present.task.unwrap());
+        assert_eq!(
+            (task.container, task.restart, unchanged.update),
+            (before.container, before.restart, present.update)
+        );
     }
 
     #[test]
-    fn a_change_takes_nothing_else_along() {
-        let changed = written_back(|told| {
-            told["TaskTemplate"]["ContainerSpec"]["Image"] = json!("nginx:2");
-            told["TaskTemplate"]["RestartPolicy"]["MaxAttempts"] = json!(4);
-            told["Labels"] = json!({});
+    fn service_update_by_docker_client_preserves_extension_fields() {
+        let changed = written_back(|body| {
+            body["TaskTemplate"]["ContainerSpec"]["Image"] = json!("nginx:2");
+            body["TaskTemplate"]["RestartPolicy"]["MaxAttempts"] = json!(4);
+            body["Labels"] = json!({});
         });
         assert!(changed.annotations.unwrap().labels.is_empty());
         let task = changed.task.unwrap();
@@ -343,21 +354,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_of_what_docker_knows_goes() {
-        let changed = written_back(|told| {
-            told["TaskTemplate"]["ContainerSpec"] = json!({"Image": "nginx"});
-            told["EndpointSpec"] = json!({});
+    fn service_update_clears_omitted_docker_fields() {
+        let changed = written_back(|body| {
+            body["TaskTemplate"]["ContainerSpec"] = json!({"Image": "nginx"});
+            body["EndpointSpec"] = json!({});
         });
         assert!(changed.endpoint.unwrap().ports.is_empty());
         assert!(changed.task.unwrap().container.unwrap().secrets.is_empty());
     }
 
     #[test]
-    fn a_port_stays_at_its_address_for_a_client_who_leaves_defaults_out() {
+    fn service_update_keeps_port_host_ip_when_client_omits_defaults() {
         let terse =
-            written_back(|told| told["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}));
+            written_back(|body| body["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}));
         assert_eq!(terse.endpoint, present().endpoint);
-        let bare = written_back(|told| told["EndpointSpec"] = Value::Null);
+        let bare = written_back(|body| body["EndpointSpec"] = Value::Null);
         assert_eq!(bare.endpoint.unwrap().balance, present().endpoint.unwrap().balance);
     }
 }

@@ -49,9 +49,9 @@ impl Swarm {
     /// A warning for each of these services' routers that will be refused, and for each label that works differently.
     pub(crate) async fn label_warnings(&self, specs: &[&docker::ServiceSpec], pruned: &[&str]) -> Result<Vec<String>> {
         let differences = self.preview_labels(specs, pruned).await?.unwrap_or_default().differences;
-        let is_own = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
-        let own = differences.iter().filter(|it| it.severity > Severity::Note && is_own(&it.service_id));
-        let warnings = own.map(|difference| {
+        let is_requested = |name: &String| specs.iter().any(|spec| spec.name.as_ref() == Some(name));
+        let relevant = differences.iter().filter(|it| it.severity > Severity::Note && is_requested(&it.service_id));
+        let warnings = relevant.map(|difference| {
             let effect = if difference.severity == Severity::Refused { " is not served" } else { "" };
             format!("service {}: {}{effect}: {}", difference.service_id, difference.subject, difference.message)
         });

@@ -24,7 +24,7 @@ pub(super) fn reset_removed_keys(current: &ServiceSpec, request: &mut docker::Se
     let Some(before) = current.annotations.as_ref().and_then(|it| it.labels.get(LABEL)) else { return spec };
     let labels = request.labels.get_or_insert_default();
     let after = labels.entry(LABEL.to_owned()).or_insert_with(|| before.clone());
-    for key in before.split(',').filter(|key| !after.split(',').any(|kept| kept == *key)) {
+    for key in before.split(',').filter(|key| !after.split(',').any(|remaining| remaining == *key)) {
         reset_setting(&mut spec, key);
     }
     if after.is_empty() {

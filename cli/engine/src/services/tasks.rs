@@ -35,7 +35,7 @@ pub struct ListTasks {
 pub struct ListedTask {
     /// The task.
     pub task: Task,
-    /// The name of its service, also of one that was removed.
+    /// The name of the task's service, even if the service was removed.
     pub service: String,
     /// The host name of its node; empty before it has one.
     pub node: String,
@@ -49,9 +49,8 @@ impl ListTasks {
     fn validate_filters(&self) -> Result<()> {
         self.filters.reject_unknown_keys(&["id", "name", "label", "node", "runtime", "service", "desired-state"])?;
         let states = ["running", "ready", "shutdown", "accepted"];
-        self.filters.validate_values_with("desired-state", |wanted| {
-            states.iter().any(|state| state.eq_ignore_ascii_case(wanted))
-        })
+        self.filters
+            .validate_values_with("desired-state", |value| states.iter().any(|state| state.eq_ignore_ascii_case(value)))
     }
 
     /// Builds the list of matching tasks.
@@ -69,11 +68,12 @@ impl ListTasks {
             _ => "accepted",
         };
         let waits = task.desired_state() == TaskState::Ready;
-        let is_desired = |word: &str| word.eq_ignore_ascii_case(desired) || waits && word.eq_ignore_ascii_case("ready");
+        let is_desired =
+            |value: &str| value.eq_ignore_ascii_case(desired) || waits && value.eq_ignore_ascii_case("ready");
         let name = format!("{}.{}", listed.task.name_in(&listed.service), task.id);
         let filters = &self.filters;
         filters.any_value_matches("id", |id| task.id.starts_with(id))
-            && filters.any_value_matches("name", |wanted| name.starts_with(wanted))
+            && filters.any_value_matches("name", |prefix| name.starts_with(prefix))
             && filters.any_value_matches("node", |node| task.node_id == node || listed.node == node)
             && filters.any_value_matches("service", |service| task.service_id == service || listed.service == service)
             && filters.any_value_matches("desired-state", is_desired)
@@ -114,17 +114,17 @@ impl Swarm {
         let service_ids = services.iter().map(|service| service.id.clone()).collect();
         let request = ListTasks { service_ids, node_ids: node_ids.clone(), filters };
         request.validate_filters()?;
-        let asked =
+        let list_request =
             ListTasksRequest { service_ids: request.service_ids.clone(), node_ids, ..ListTasksRequest::default() };
-        let mut tasks = self.client().list_tasks(asked).await?.tasks;
+        let mut tasks = self.client().list_tasks(list_request).await?.tasks;
         if only_current {
             tasks = self.filter_up_to_date_tasks(tasks, services).await?;
-            // Docker's client counts the slots of a job from 0, and would wait for that one for ever.
+            // Docker's client numbers a job's slots from 0, and would wait forever for slot 0.
             for task in tasks.iter_mut().filter(|task| task.job_iteration.is_some()) {
                 task.slot = task.slot.saturating_sub(1);
             }
         }
-        // Their names are in the tasks.
+        // No name lookup is needed: the tasks carry their service's name.
         let listed = request.build_task_listing(&tasks, &NamesById::default());
         let mut found: Vec<Task> = listed.into_iter().map(|listed| listed.task).collect();
         self.expand_task_networks(&mut found).await?;
@@ -178,16 +178,16 @@ impl Swarm {
     pub async fn list_tasks(&self, request: &ListTasks) -> Result<Vec<ListedTask>> {
         request.validate_filters()?;
         let mut request = request.clone();
-        let named = request.filters.take("node");
-        for node in self.resolve_self_node_names(&named).await? {
+        let node_filters = request.filters.take("node");
+        for node in self.resolve_self_node_names(&node_filters).await? {
             request.filters.add("node", node);
         }
-        let asked = ListTasksRequest {
+        let list_request = ListTasksRequest {
             service_ids: request.service_ids.clone(),
             node_ids: request.node_ids.clone(),
             ..ListTasksRequest::default()
         };
-        let tasks = self.client().list_tasks(asked).await?.tasks;
+        let tasks = self.client().list_tasks(list_request).await?.tasks;
         let services = self.list_services(&ListServices::default()).await?;
         let services = services.into_iter().map(|service| (service.id, service.spec.name.unwrap_or_default()));
         let nodes = self.list_nodes(&ListNodes::default()).await?;
@@ -233,7 +233,7 @@ mod tests {
         task
     }
 
-    fn wanted(desired: TaskState, filters: &[(&str, &str)]) -> Result<bool> {
+    fn matches_filters(desired: TaskState, filters: &[(&str, &str)]) -> Result<bool> {
         let mut request = ListTasks::default();
         for (key, value) in filters {
             request.filters.add(*key, *value);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_narrow_a_list() {
+    fn task_list_filters_select_matching_tasks() {
         for (filters, expected) in [
             (vec![], true),
             (vec![("id", "t")], true),
@@ -262,66 +262,66 @@ mod tests {
             (vec![("label", "theirs")], true),
             (vec![("label", "mine")], false),
         ] {
-            assert_eq!(wanted(TaskState::Running, &filters).unwrap(), expected, "{filters:?}");
+            assert_eq!(matches_filters(TaskState::Running, &filters).unwrap(), expected, "{filters:?}");
         }
     }
 
     #[test]
-    fn desired_states_have_three_words() {
-        for (state, word) in [
+    fn desired_state_filter_groups_running_accepted_and_shutdown() {
+        for (state, filter) in [
             (TaskState::Running, "running"),
             (TaskState::Ready, "running"),
             (TaskState::Accepted, "accepted"),
             (TaskState::Shutdown, "shutdown"),
             (TaskState::Remove, "shutdown"),
         ] {
-            assert!(wanted(state, &[("desired-state", word)]).unwrap(), "{state:?}");
+            assert!(matches_filters(state, &[("desired-state", filter)]).unwrap(), "{state:?}");
         }
-        let refused = wanted(TaskState::Running, &[("desired-state", "failed")]).unwrap_err();
+        let refused = matches_filters(TaskState::Running, &[("desired-state", "failed")]).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::BadArgument);
-        assert!(wanted(TaskState::Running, &[("state", "running")]).is_err());
+        assert!(matches_filters(TaskState::Running, &[("state", "running")]).is_err());
     }
 
     #[test]
-    fn a_network_is_told_by_its_name_too() {
+    fn task_network_attachment_json_includes_network_name() {
         let annotations = Some(api::Annotations { name: "app".to_owned(), ..api::Annotations::default() });
         let spec = Some(api::NetworkSpec { annotations, attachable: true, ..api::NetworkSpec::default() });
-        let told = service_to_docker::to_docker_attached_network(&api::Network {
+        let json = service_to_docker::to_docker_attached_network(&api::Network {
             id: "n1".to_owned(),
             spec,
             ..api::Network::default()
         });
-        assert_eq!((told["ID"].as_str(), told["Spec"]["Name"].as_str()), (Some("n1"), Some("app")));
-        assert_eq!((told["Spec"].get("Attachable").is_some(), told["Spec"].get("Ingress")), (true, None));
+        assert_eq!((json["ID"].as_str(), json["Spec"]["Name"].as_str()), (Some("n1"), Some("app")));
+        assert_eq!((json["Spec"].get("Attachable").is_some(), json["Spec"].get("Ingress")), (true, None));
     }
 
     #[test]
-    fn a_removed_service_is_still_named() {
+    fn task_list_shows_name_of_removed_service() {
         let nothing = NamesById { services: BTreeMap::new(), nodes: BTreeMap::new() };
         let listed = nothing.build_task_listing(&task(TaskState::Shutdown));
         assert_eq!((listed.service.as_str(), listed.node.as_str()), ("web", "n1"));
     }
 
     #[test]
-    fn no_address_is_told_where_the_swarm_gives_none() {
-        let told = |address: &str| {
+    fn task_network_attachment_omits_empty_address() {
+        let addresses_for = |address: &str| {
             let networks = vec![api::NetworkAttachment { address: address.to_owned(), ..Default::default() }];
-            let shown = service_to_docker::to_docker_task(&api::Task { networks, ..task(TaskState::Running) });
-            shown.networks_attachments.unwrap().remove(0).addresses
+            let converted = service_to_docker::to_docker_task(&api::Task { networks, ..task(TaskState::Running) });
+            converted.networks_attachments.unwrap().remove(0).addresses
         };
-        assert_eq!(told("10.0.1.3/24").unwrap(), ["10.0.1.3/24"]);
-        assert_eq!(told(""), None);
+        assert_eq!(addresses_for("10.0.1.3/24").unwrap(), ["10.0.1.3/24"]);
+        assert_eq!(addresses_for(""), None);
     }
 
     #[test]
-    fn desired_states_are_asked_for_as_lists_show_them() {
-        for (state, word, expected) in [
+    fn desired_state_filter_accepts_displayed_state_names() {
+        for (state, filter, expected) in [
             (TaskState::Running, "Running", true),
             (TaskState::Running, "Shutdown", false),
             (TaskState::Ready, "Ready", true),
             (TaskState::Running, "ready", false),
         ] {
-            assert_eq!(wanted(state, &[("desired-state", word)]).unwrap(), expected, "{state:?} {word}");
+            assert_eq!(matches_filters(state, &[("desired-state", filter)]).unwrap(), expected, "{state:?} {filter}");
         }
     }
 }

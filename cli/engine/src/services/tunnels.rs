@@ -1,7 +1,7 @@
 //! Exec, attach, port forwarding and file copy for a task's container, tunnelled to the node that runs it.
 //!
-//! A task is named SERVICE, SERVICE.SLOT, SERVICE.NODE (of a global service), or as `service ps` names it. Of a service, it
-//! is the running task in the lowest slot.
+//! A task is named SERVICE, SERVICE.SLOT, SERVICE.NODE (for a global service), or as `service ps` names it. SERVICE alone selects the
+//! running task in the lowest slot.
 
 use std::os::unix::net::UnixStream;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 
-/// A session with a program in the container of a task.
+/// A session with a process in a task's container.
 pub struct TaskSession {
     /// The session, used like that of a local process.
     pub session: Session,
@@ -61,7 +61,7 @@ impl Swarm {
     /// Connects to a TCP port within the container of a task.
     ///
     /// # Errors
-    /// As [`Swarm::exec_in_task`]; [`Error::InTask`] if nobody listens there.
+    /// As [`Swarm::exec_in_task`]; [`Error::InTask`] if no process listens on the port.
     pub async fn connect_to_task(&self, task: &str, port: u16) -> Result<Tunnel> {
         Ok(self.client().open_tunnel(task, TunnelEnd::Port(port)).await?)
     }
@@ -104,22 +104,22 @@ async fn copy_over_tunnel<T: Send + 'static>(
     tunnel: Tunnel,
     work: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (near, far) = blocking_and_async_socket_pair()?;
+    let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
     let mut working = pin!(run_blocking(move || {
-        let worked = work(near);
+        let worked = work(blocking_socket);
         worked.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }));
-    let mut carrying = pin!(tunnel.relay_bytes(far));
-    // Cancel safe: the other one is polled on, unless there is nothing left to be done.
+    let mut relay = pin!(tunnel.relay_bytes(async_socket));
+    // Cancel safe: the other future is still polled afterwards, unless it has no work left.
     tokio::select! {
-        carried = &mut carrying => {
+        carried = &mut relay => {
             // A remote error is the cause of any local one, so report it first.
             carried?;
             working.await
         }
         worked = &mut working => {
             let worked = worked?;
-            carrying.await?;
+            relay.await?;
             Ok(worked)
         }
     }
@@ -128,9 +128,9 @@ async fn copy_over_tunnel<T: Send + 'static>(
 /// A socket pair with one blocking and one async end.
 fn blocking_and_async_socket_pair() -> Result<(UnixStream, tokio::net::UnixStream)> {
     let failed = |source| skep_runtime::Error::System { call: "socketpair", source };
-    let (near, far) = UnixStream::pair().map_err(failed)?;
-    far.set_nonblocking(true).map_err(failed)?;
-    Ok((near, tokio::net::UnixStream::from_std(far).map_err(failed)?))
+    let (blocking_socket, async_socket) = UnixStream::pair().map_err(failed)?;
+    async_socket.set_nonblocking(true).map_err(failed)?;
+    Ok((blocking_socket, tokio::net::UnixStream::from_std(async_socket).map_err(failed)?))
 }
 
 fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
@@ -149,14 +149,14 @@ fn to_tunnel_program(options: ExecOptions, detached: bool) -> TunnelProgram {
 
 /// Creates a session over a tunnel that carries the session protocol.
 fn session_over_tunnel(tunnel: Tunnel) -> Result<TaskSession> {
-    let (near, far) = blocking_and_async_socket_pair()?;
+    let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
     let (reasons, broken) = channel();
     let remote = RemoteTaskEnd { signals: tunnel.signals(), broken: Mutex::new(broken) };
     let opened = tunnel.opened.clone();
-    let session = Session::remote(near, Arc::new(remote), opened.terminal, opened.takes_input)?;
+    let session = Session::remote(blocking_socket, Arc::new(remote), opened.terminal, opened.takes_input)?;
     let carrying = async move {
-        if let Err(error) = tunnel.relay_bytes(far).await {
-            // The session may be over.
+        if let Err(error) = tunnel.relay_bytes(async_socket).await {
+            // The session may already have ended.
             let _ = reasons.send(error.to_string());
         }
     };

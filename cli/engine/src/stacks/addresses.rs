@@ -23,16 +23,16 @@ pub(super) fn validate_static_addresses(project: &Project) -> Result<()> {
     let mut owners = BTreeMap::new();
     for (key, service) in &project.services {
         for (name, attachment) in &service.networks {
-            let address = attachment.as_ref().and_then(|asked| asked.ipv4_address.as_ref());
+            let address = attachment.as_ref().and_then(|settings| settings.ipv4_address.as_ref());
             let (Some(address), Some(network)) = (address, project.networks.get(name)) else { continue };
             let has_it = network.ipam.config.iter().any(|pool| subnet_contains(pool.subnet.as_deref(), address));
-            let words = match owners.insert((name, address), key) {
+            let message = match owners.insert((name, address), key) {
                 Some(other) => format!("service {other} has {address} already"),
                 None if has_it || network.external => continue,
                 None => format!("{address} is in no subnet of network {name}: name one below its ipam"),
             };
             return Err(invalid_project_error(
-                project.key_error(&["services", key, "networks", name, "ipv4_address"], words),
+                project.key_error(&["services", key, "networks", name, "ipv4_address"], message),
             ));
         }
     }
@@ -65,20 +65,23 @@ mod tests {
     use crate::compose::fixture::project;
 
     #[test]
-    fn an_address_is_of_its_network_and_of_one_service() {
+    fn static_service_address_must_be_unique_and_within_subnet() {
         let checked = |address: &str, network: &str| {
-            let on = |address: &str| format!("{{image: a, networks: {{back: {{ipv4_address: {address}}}}}}}");
-            let text =
-                format!("services:\n  a: {}\n  b: {}\nnetworks: {{back: {network}}}\n", on("10.5.0.2"), on(address));
+            let service_at = |address: &str| format!("{{image: a, networks: {{back: {{ipv4_address: {address}}}}}}}");
+            let text = format!(
+                "services:\n  a: {}\n  b: {}\nnetworks: {{back: {network}}}\n",
+                service_at("10.5.0.2"),
+                service_at(address)
+            );
             validate_static_addresses(&project(&text)).map_err(|error| error.to_string())
         };
-        let own = "{ipam: {config: [{subnet: 10.5.0.0/24}]}}";
-        assert_eq!((checked("10.5.0.3", own), checked("10.6.0.3", "{external: true}")), (Ok(()), Ok(())));
-        for (address, words) in
+        let with_subnet = "{ipam: {config: [{subnet: 10.5.0.0/24}]}}";
+        assert_eq!((checked("10.5.0.3", with_subnet), checked("10.6.0.3", "{external: true}")), (Ok(()), Ok(())));
+        for (address, expected) in
             [("10.5.0.2", "service a has 10.5.0.2 already"), ("10.6.0.3", "10.6.0.3 is in no subnet")]
         {
-            let said = checked(address, own).unwrap_err();
-            assert!(said.contains(&format!(":3: services.b.networks.back.ipv4_address: {words}")), "{said}");
+            let message = checked(address, with_subnet).unwrap_err();
+            assert!(message.contains(&format!(":3: services.b.networks.back.ipv4_address: {expected}")), "{message}");
         }
     }
 }

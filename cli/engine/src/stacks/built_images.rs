@@ -36,7 +36,7 @@ pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<Strin
 pub(super) fn assign(
     project: &Project,
     images: &BTreeMap<String, BuiltImage>,
-    wanted: &mut DesiredStack,
+    desired: &mut DesiredStack,
 ) -> BTreeMap<String, PinnedImage> {
     let (mut pinned, mut by_reference) = (BTreeMap::new(), BTreeMap::new());
     for (key, service) in &project.services {
@@ -45,10 +45,10 @@ pub(super) fn assign(
         by_reference.extend(name.parse::<Reference>().ok().map(|reference| (reference, image)));
         pinned.insert(name, image.clone());
         let unbuilt = spec::unbuilt_image_warning(project, key).to_string();
-        wanted.warnings.retain(|warning| *warning != unbuilt);
+        desired.warnings.retain(|warning| *warning != unbuilt);
         let service_name = Some(format!("{}_{key}", project.name));
         if service.image.is_none()
-            && let Some(spec) = wanted.services.iter_mut().find(|spec| spec.name == service_name)
+            && let Some(spec) = desired.services.iter_mut().find(|spec| spec.name == service_name)
         {
             spec.labels.get_or_insert_default().insert(BUILT.to_owned(), "true".to_owned());
         }
@@ -66,7 +66,7 @@ pub(super) fn warn_of_moved_tags(
     project: &Project,
     images: &BTreeMap<String, BuiltImage>,
     state: &State,
-    wanted: &mut DesiredStack,
+    desired: &mut DesiredStack,
 ) {
     fn tag_and_digest(spec: &ServiceSpec) -> Option<(&str, &str)> {
         spec.task_template.container_spec.as_ref()?.image.as_ref()?.split_once('@')
@@ -74,7 +74,7 @@ pub(super) fn warn_of_moved_tags(
     let warning = |key: &String| {
         let name = format!("{}_{key}", project.name);
         let (old_tag, old_digest) = tag_and_digest(&state.services.get(&name)?.spec)?;
-        let (tag, digest) = tag_and_digest(wanted.services.iter().find(|spec| spec.name.as_ref() == Some(&name))?)?;
+        let (tag, digest) = tag_and_digest(desired.services.iter().find(|spec| spec.name.as_ref() == Some(&name))?)?;
         (tag == old_tag && digest != old_digest).then(|| {
             format!(
                 "{name} gets another image, because the tag {tag} has moved, possibly to another stack's build: use \
@@ -84,5 +84,5 @@ pub(super) fn warn_of_moved_tags(
     };
     let unbuilt =
         project.services.iter().filter(|(key, service)| service.build.is_some() && !images.contains_key(*key));
-    wanted.warnings.extend(unbuilt.filter_map(|(key, _)| warning(key)));
+    desired.warnings.extend(unbuilt.filter_map(|(key, _)| warning(key)));
 }

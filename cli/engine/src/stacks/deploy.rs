@@ -75,11 +75,11 @@ impl Swarm {
     pub async fn deploy_stack(
         &self,
         plan: Plan,
-        how: DeployStack,
+        deploy_options: DeployStack,
         registries: &PullOptions,
-        tell: &mut dyn FnMut(StepNotice),
+        report: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
-        Ok(self.release_stack(plan, how, &ReleaseOptions::default(), registries, tell).await?.deployed)
+        Ok(self.release_stack(plan, deploy_options, &ReleaseOptions::default(), registries, report).await?.deployed)
     }
 
     /// Starts the release of a plan, and calls `report` for each step. The leader updates each service once its
@@ -91,7 +91,7 @@ impl Swarm {
     pub async fn release_stack(
         &self,
         plan: Plan,
-        how: DeployStack,
+        deploy_options: DeployStack,
         options: &ReleaseOptions,
         registries: &PullOptions,
         report: &mut dyn FnMut(StepNotice),
@@ -99,7 +99,7 @@ impl Swarm {
         if let Some((step, reason)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
             return Err(add_step_context_to_error(Error::bad_argument(reason), step));
         }
-        let obstacle = match self.try_release(&plan, how, options, registries).await? {
+        let obstacle = match self.try_release(&plan, deploy_options, options, registries).await? {
             Ok(started) => {
                 plan.steps.iter().filter_map(notice_of).for_each(report);
                 return Ok(started);
@@ -114,7 +114,7 @@ impl Swarm {
         if let Some((feature, _)) = features.iter().find(|(_, is_used)| *is_used) {
             return Err(Error::new(ErrorKind::NotSupported, format!("{feature} is not possible, because {obstacle}")));
         }
-        let mut deployed = self.deploy_stepwise(plan, how, registries, report).await?;
+        let mut deployed = self.deploy_stepwise(plan, deploy_options, registries, report).await?;
         deployed.warnings.push(format!("this deploy is not in the stack's history, because {obstacle}"));
         Ok(StartedRelease { release: None, deployed })
     }
@@ -123,7 +123,7 @@ impl Swarm {
     async fn try_release(
         &self,
         plan: &Plan,
-        how: DeployStack,
+        deploy_options: DeployStack,
         options: &ReleaseOptions,
         registries: &PullOptions,
     ) -> Result<Result<StartedRelease, &'static str>> {
@@ -132,12 +132,12 @@ impl Swarm {
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Err(OLD_MANAGERS)),
             listed => listed?,
         };
-        // First, or the release would take these updates for somebody else's.
-        for name in plan.unchanged.iter().filter(|_| how.with_registry_auth) {
+        // Renew credentials first, or the release would mistake these updates for another client's.
+        for name in plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
             self.renew_credentials(name, registries).await?;
         }
         let (mut request, warnings) =
-            self.build_release_request(plan, options, how.with_registry_auth, registries).await?;
+            self.build_release_request(plan, options, deploy_options.with_registry_auth, registries).await?;
         request.document = document.encode()?;
         if history.is_empty() {
             let state = self.fetch_stack_state(&plan.stack).await?;
@@ -177,6 +177,6 @@ fn notice_of(step: &Step) -> Option<StepNotice> {
         Action::Remove => "Removing",
         Action::Update | Action::Replace | Action::Compare => "Updating",
     };
-    let is_follower = step.kind == Kind::Service && matches!(step.asked, StepRequest::Nothing);
+    let is_follower = step.kind == Kind::Service && matches!(step.request, StepRequest::Nothing);
     (!is_follower).then(|| StepNotice::new(verb, step.kind, &step.name))
 }

@@ -9,7 +9,7 @@ use crate::compose::shared::{self, invalid_project_error};
 use crate::docker::create::DeviceMapping;
 use crate::error::Result;
 
-/// More graphics cards than any node has.
+/// More GPUs than any node has.
 const GPU_COUNT_MAX: i64 = 1024;
 
 /// Warns about the parts of a request other than device names, which tasks do not support.
@@ -23,11 +23,11 @@ pub(super) fn warn_unsupported_device_options(
         for request in requests {
             let options =
                 request.options.keys().map(|option| format!("not in a swarm: devices have no option {option:?}"));
-            warnings.extend(options.map(|words| project.warning(&path, words)));
+            warnings.extend(options.map(|message| project.warning(&path, message)));
             // With explicit CDI names, the user has already chosen suitable devices.
             let unknown = unknown_capabilities(request).filter(|_| requested_driver_name(request) != "cdi");
-            let unknown = unknown.map(|word| format!("the GPU capability {word:?} is not checked"));
-            warnings.extend(unknown.map(|words| project.warning(&path, words)));
+            let unknown = unknown.map(|capability| format!("the GPU capability {capability:?} is not checked"));
+            warnings.extend(unknown.map(|message| project.warning(&path, message)));
         }
     }
 }
@@ -40,8 +40,8 @@ pub(super) fn to_device_mappings(project: &Project, key: &str, service: &Service
     let mut devices = shared::to_device_mappings(service);
     for (path, requests) in device_requests(key, service) {
         for request in requests {
-            let names =
-                to_cdi_device_names(request).map_err(|words| invalid_project_error(project.key_error(&path, words)))?;
+            let names = to_cdi_device_names(request)
+                .map_err(|message| invalid_project_error(project.key_error(&path, message)))?;
             let device = |name| DeviceMapping { path_on_host: name, ..DeviceMapping::default() };
             devices.extend(names.into_iter().map(device));
         }
@@ -65,14 +65,14 @@ fn requested_driver_name(request: &DeviceRequest) -> &str {
 
 /// The requested capabilities that are not known GPU capabilities.
 fn unknown_capabilities(request: &DeviceRequest) -> impl Iterator<Item = &String> {
-    request.capabilities.iter().filter(|word| !GPU_CAPABILITIES.contains(&word.as_str()))
+    request.capabilities.iter().filter(|capability| !GPU_CAPABILITIES.contains(&capability.as_str()))
 }
 
 /// The CDI device names for a request.
 fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
     let maker = match (requested_driver_name(request), unknown_capabilities(request).next()) {
-        ("", Some(word)) => {
-            return Err(format!("no driver is known for {word:?}: name the devices, with the driver cdi"));
+        ("", Some(capability)) => {
+            return Err(format!("no driver is known for {capability:?}: name the devices, with the driver cdi"));
         }
         ("", None) => "nvidia",
         (maker @ ("amd" | "cdi" | "nvidia"), _) => maker,
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn graphics_cards_are_devices() {
+    fn stack_gpu_requests_convert_to_cdi_device_names() {
         assert_eq!(names("gpus: all").unwrap(), ["nvidia.com/gpu=all"]);
         let two = names(&reserved("driver: nvidia, count: 2, capabilities: [gpu]")).unwrap();
         assert_eq!(two, ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_can_have_is_refused_by_its_line() {
+    fn invalid_stack_gpu_requests_are_rejected_with_line() {
         for (keys, expected) in [
             ("driver: tpu", "unknown driver \"tpu\""),
             ("capabilities: [tpu]", "no driver is known for \"tpu\""),
@@ -142,13 +142,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_device_is_not_asked_is_named_with_its_line() {
+    fn ignored_gpu_options_and_capabilities_warn_with_line() {
         let project = project("gpus: [{driver: nvidia, capabilities: [gpu, utility, flight], options: {a: b}}]");
         let mut warnings = Vec::new();
         warn_unsupported_device_options(&project, "web", &project.services["web"], &mut warnings);
         let warnings: Vec<String> = warnings.iter().map(ToString::to_string).collect();
-        let place = "/p/compose.yaml:4: services.web.gpus: ";
-        assert!(warnings.iter().all(|words| words.starts_with(place)), "{warnings:?}");
+        let prefix = "/p/compose.yaml:4: services.web.gpus: ";
+        assert!(warnings.iter().all(|warning| warning.starts_with(prefix)), "{warnings:?}");
         assert!(
             warnings[0].ends_with("no option \"a\"") && warnings[1].ends_with("\"flight\" is not checked"),
             "{warnings:?}"

@@ -41,17 +41,17 @@ pub(super) fn diff(from: &Described, to: &Described) -> Result<Plan> {
     }
     let attachments = from.1.services.iter().flat_map(|spec| &spec.task_template.networks).flatten();
     let old_networks: BTreeSet<&String> = attachments.flat_map(|network| &network.target).collect();
-    let mut desired = DesiredStack { blobs: Vec::new(), ..to.1.clone() };
+    let mut desired = DesiredStack { secrets_and_configs: Vec::new(), ..to.1.clone() };
     desired.networks.retain(|network| !old_networks.contains(&network.name));
     let mut plan = build_stack_plan(&to.0.stack, desired, &state, true)?;
     let mut steps = diff_secrets_and_configs(from, to);
     for mut step in std::mem::take(&mut plan.steps) {
-        if let (StepRequest::Service(_, Some(old)), Some(new)) = (&step.asked, plan.changed.get(&step.name))
+        if let (StepRequest::Service(_, Some(old)), Some(new)) = (&step.request, plan.changed.get(&step.name))
             && replaces_tasks(&old.spec, new)?
         {
             step.action = Action::Replace;
         }
-        steps.push(Step { refused: None, asked: StepRequest::Nothing, ..step });
+        steps.push(Step { refused: None, request: StepRequest::Nothing, ..step });
     }
     Ok(Plan { stack: plan.stack, steps, unchanged: plan.unchanged, ..Plan::default() })
 }
@@ -74,7 +74,7 @@ struct Content<'a> {
 /// Keyed by whether it is a secret, and by name.
 fn contents((release, desired): &Described) -> BTreeMap<(bool, &str), Content<'_>> {
     let mut all = BTreeMap::<_, Content<'_>>::new();
-    for (kind, spec) in &desired.blobs {
+    for (kind, spec) in &desired.secrets_and_configs {
         all.entry((*kind == BlobKind::Secret, spec.name.as_deref().unwrap_or_default())).or_default().spec = Some(spec);
     }
     for blob in &release.blobs {

@@ -42,18 +42,18 @@ impl Document {
         let mut document = Self {
             format: FORMAT,
             networks: desired.networks.clone(),
-            secrets: filter_by_blob_kind(&desired.blobs, BlobKind::Secret),
-            configs: filter_by_blob_kind(&desired.blobs, BlobKind::Config),
+            secrets: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Secret),
+            configs: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Config),
             services: desired.services.clone(),
             external_networks: desired.external_networks.clone(),
             external_secrets: filter_by_blob_kind(&desired.external_blobs, BlobKind::Secret),
             external_configs: filter_by_blob_kind(&desired.external_blobs, BlobKind::Config),
         };
         document.secrets.iter_mut().for_each(|secret| secret.data = None);
-        let mut room = CONTENT_BYTES_MAX;
+        let mut capacity = CONTENT_BYTES_MAX;
         for config in &mut document.configs {
-            match room.checked_sub(config.data.as_ref().map_or(0, |data| data.0.len())) {
-                Some(rest) => room = rest,
+            match capacity.checked_sub(config.data.as_ref().map_or(0, |data| data.0.len())) {
+                Some(rest) => capacity = rest,
                 None => config.data = None,
             }
         }
@@ -78,7 +78,7 @@ impl Document {
         let document: Self = serde_json::from_slice(bytes).map_err(damaged)?;
         Ok(DesiredStack {
             networks: document.networks,
-            blobs: tag_by_kind(document.secrets, document.configs),
+            secrets_and_configs: tag_by_kind(document.secrets, document.configs),
             services: document.services,
             external_networks: document.external_networks,
             external_blobs: tag_by_kind(document.external_secrets, document.external_configs),

@@ -35,7 +35,7 @@ impl Swarm {
         let route_secrets = plan
             .steps
             .iter()
-            .flat_map(|step| match &step.asked {
+            .flat_map(|step| match &step.request {
                 StepRequest::Service(spec, _) => route_secrets(spec),
                 _ => BTreeSet::new(),
             })
@@ -54,8 +54,8 @@ impl Swarm {
                 step.record_rejection(error.to_string());
                 None
             });
-            let free = match &step.asked {
-                // The managers do not know this machine's own networks.
+            let free = match &step.request {
+                // The managers do not know this host's local networks.
                 StepRequest::Network(request) => self.engine().reject_duplicate_network_name(request).await,
                 _ => Ok(()),
             };
@@ -70,14 +70,14 @@ impl Swarm {
         }
         let request = TryChangesRequest { trials };
         if request.encoded_len() > REQUEST_BYTES_MAX {
-            let words = "the plan is too large to be tried: rejected steps and changed secrets and configs will only \
+            let message = "the plan is too large to be tried: rejected steps and changed secrets and configs will only \
                          show when it is applied";
-            plan.warnings.push(words.to_owned());
+            plan.warnings.push(message.to_owned());
             return Ok(());
         }
         let tried = match self.client().try_changes(request).await {
             Ok(tried) => tried,
-            // A leader of an earlier release says so when it is asked to do it.
+            // An older leader has no dry run; it reports rejections when the plan is applied.
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
             Err(error) => return Err(error.into()),
         };
@@ -99,7 +99,7 @@ impl Swarm {
     /// Adds the old content of changed configs to the plan. Secret contents are never returned.
     async fn fill_old_config_contents(&self, plan: &mut Plan) -> Result<()> {
         for step in &mut plan.steps {
-            let StepRequest::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.asked else { continue };
+            let StepRequest::Blob(kind @ BlobKind::Config, _, Some(present)) = &step.request else { continue };
             if let Some(change) = step.changes.iter_mut().find(|change| change.field == DATA_FIELD) {
                 change.before = config_content_as_json(&self.get_secret_or_config(*kind, &present.id).await?.spec);
             }
@@ -127,7 +127,7 @@ fn step_to_change(
     route_secrets: &BTreeSet<String>,
     step: &Step,
 ) -> Result<Option<Change>> {
-    Ok(match &step.asked {
+    Ok(match &step.request {
         StepRequest::Network(request) => Some(Change::CreateNetwork(networks::to_overlay_request(request)?)),
         // The managers read the content of a route's secret.
         StepRequest::Blob(kind @ BlobKind::Secret, spec, None) if route_secrets.contains(&step.name) => {

@@ -195,9 +195,9 @@ configs: {c: {external: true}}
 volumes: {data: {x-skep: {VOLUME}}}
 ";
 
-    fn file(place: &str, keys: &str) -> String {
-        let places = ["SERVICE", "PORT", "SECRET", "CONFIG", "VOLUME"];
-        places.iter().fold(FILE.replace(place, keys), |text, other| text.replace(other, ""))
+    fn file(placeholder: &str, keys: &str) -> String {
+        let placeholders = ["SERVICE", "PORT", "SECRET", "CONFIG", "VOLUME"];
+        placeholders.iter().fold(FILE.replace(placeholder, keys), |text, other| text.replace(other, ""))
     }
 
     /// The service's spec after the file is deployed over `current`.
@@ -242,16 +242,16 @@ volumes: {data: {x-skep: {VOLUME}}}
             ("VOLUME", "backup: {target: t, schedule: '@daily', keep: {daily: 7}}"),
         ];
         let plain = deploy(&file("SERVICE", ""), None);
-        for (place, keys) in service.map(|keys| ("SERVICE", keys)).into_iter().chain(entries) {
-            let changed = deploy(&file(place, keys), Some(&plain));
+        for (placeholder, keys) in service.map(|keys| ("SERVICE", keys)).into_iter().chain(entries) {
+            let changed = deploy(&file(placeholder, keys), Some(&plain));
             assert_ne!(ServiceSpec { labels: plain.labels.clone(), ..changed.clone() }, plain, "{keys}");
-            assert_eq!(deploy(&file(place, keys), Some(&changed)), changed, "{keys}");
-            assert_eq!(deploy(&file(place, ""), Some(&changed)), plain, "{keys}");
+            assert_eq!(deploy(&file(placeholder, keys), Some(&changed)), changed, "{keys}");
+            assert_eq!(deploy(&file(placeholder, ""), Some(&changed)), plain, "{keys}");
         }
     }
 
     #[test]
-    fn settings_that_the_file_never_had_are_kept() {
+    fn stack_deploy_preserves_settings_never_set_by_stack_file() {
         let edited = ServiceSpec { volume_affinity: Some(true), ..deploy(&file("SERVICE", ""), None) };
         let single = deploy(&file("SERVICE", "single: true"), Some(&edited));
         assert_eq!(deploy(&file("SERVICE", ""), Some(&single)), edited);

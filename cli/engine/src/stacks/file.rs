@@ -70,19 +70,19 @@ impl Prepared {
     /// # Errors
     /// It cannot be written as JSON.
     pub fn to_plan_file(&self, plan: &Plan) -> Result<String> {
-        let wanted = &self.wanted;
+        let desired = &self.desired;
         let content = Content {
             stack: self.stack.clone(),
             index: plan.index.clone(),
             prune: self.prune,
-            networks: wanted.networks.clone(),
-            secrets: filter_by_blob_kind(&wanted.blobs, BlobKind::Secret),
-            configs: filter_by_blob_kind(&wanted.blobs, BlobKind::Config),
-            services: wanted.services.clone(),
-            external_networks: wanted.external_networks.clone(),
-            external_secrets: filter_by_blob_kind(&wanted.external_blobs, BlobKind::Secret),
-            external_configs: filter_by_blob_kind(&wanted.external_blobs, BlobKind::Config),
-            warnings: wanted.warnings.clone(),
+            networks: desired.networks.clone(),
+            secrets: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Secret),
+            configs: filter_by_blob_kind(&desired.secrets_and_configs, BlobKind::Config),
+            services: desired.services.clone(),
+            external_networks: desired.external_networks.clone(),
+            external_secrets: filter_by_blob_kind(&desired.external_blobs, BlobKind::Secret),
+            external_configs: filter_by_blob_kind(&desired.external_blobs, BlobKind::Config),
+            warnings: desired.warnings.clone(),
         };
         let text = to_raw_value(&content).and_then(|content| {
             let digest = Digest::of(content.get().as_bytes()).to_string();
@@ -109,15 +109,15 @@ impl Prepared {
             return Err(invalid_plan_error());
         }
         let content: Content = serde_json::from_str(document.content.get()).map_err(|_| invalid_plan_error())?;
-        let wanted = DesiredStack {
+        let desired = DesiredStack {
             networks: content.networks,
-            blobs: tag_by_kind(content.secrets, content.configs),
+            secrets_and_configs: tag_by_kind(content.secrets, content.configs),
             services: content.services,
             external_networks: content.external_networks,
             external_blobs: tag_by_kind(content.external_secrets, content.external_configs),
             warnings: content.warnings,
         };
-        Ok((Self { stack: content.stack, prune: content.prune, wanted, rollback: None }, content.index))
+        Ok((Self { stack: content.stack, prune: content.prune, desired, rollback: None }, content.index))
     }
 }
 
@@ -135,31 +135,32 @@ mod tests {
                         configs:\n  page: {content: hello}\nsecrets:\n  word: {content: hunter2}\n  old: {external: true}\n";
 
     fn planned(prepared: &Prepared) -> Plan {
-        build_stack_plan(&prepared.stack, prepared.wanted.clone(), &State::default(), prepared.prune).unwrap()
+        build_stack_plan(&prepared.stack, prepared.desired.clone(), &State::default(), prepared.prune).unwrap()
     }
 
     #[test]
-    fn what_is_read_is_what_was_shown() {
+    fn stack_plan_file_round_trips() {
         let prepared = Prepared {
             stack: "app".to_owned(),
             prune: true,
             rollback: None,
-            wanted: build_desired_stack(&project(FILE)).unwrap(),
+            desired: build_desired_stack(&project(FILE)).unwrap(),
         };
-        let shown = planned(&prepared);
-        let (read, index) = Prepared::read(&format!("\u{feff}{}\r\n", prepared.to_plan_file(&shown).unwrap())).unwrap();
-        assert_eq!((index.as_str(), planned(&read).index.as_str()), (shown.index.as_str(), shown.index.as_str()));
+        let original = planned(&prepared);
+        let (read, index) =
+            Prepared::read(&format!("\u{feff}{}\r\n", prepared.to_plan_file(&original).unwrap())).unwrap();
+        assert_eq!((index.as_str(), planned(&read).index.as_str()), (original.index.as_str(), original.index.as_str()));
         assert_eq!((read.stack.as_str(), read.prune), ("app", true));
-        assert_eq!(read.wanted.blobs, prepared.wanted.blobs);
+        assert_eq!(read.desired.secrets_and_configs, prepared.desired.secrets_and_configs);
     }
 
     #[test]
-    fn what_is_damaged_or_of_another_format_is_not_carried_out() {
+    fn corrupt_or_newer_format_plan_file_is_rejected() {
         let prepared = Prepared {
             stack: "app".to_owned(),
             prune: false,
             rollback: None,
-            wanted: build_desired_stack(&project(FILE)).unwrap(),
+            desired: build_desired_stack(&project(FILE)).unwrap(),
         };
         let text = prepared.to_plan_file(&planned(&prepared)).unwrap();
         let refusal = |text: &str| Prepared::read(text).map(drop).unwrap_err().to_string();

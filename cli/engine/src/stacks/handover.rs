@@ -22,16 +22,16 @@ pub(super) fn early_releases(plan: &Plan) -> BTreeMap<String, Vec<Release>> {
     let names = |spec: &ServiceSpec| spec.routes.iter().flatten().map(|route| route_name(route)).collect::<Vec<_>>();
     let (mut old_owners, mut services) = (BTreeMap::new(), BTreeMap::<usize, Service>::new());
     for (index, step) in plan.steps.iter().enumerate() {
-        let StepRequest::Service(_, Some(present)) = &step.asked else { continue };
-        let kept = names(plan.changed.get(&present.id).unwrap_or(&present.spec));
-        for name in names(&present.spec).into_iter().filter(|name| !kept.contains(name)) {
+        let StepRequest::Service(_, Some(present)) = &step.request else { continue };
+        let retained = names(plan.changed.get(&present.id).unwrap_or(&present.spec));
+        for name in names(&present.spec).into_iter().filter(|name| !retained.contains(name)) {
             old_owners.insert(name, index);
             services.entry(index).or_insert_with(|| (**present).clone());
         }
     }
     let mut releases = BTreeMap::<String, Vec<Release>>::new();
     for (index, step) in plan.steps.iter().enumerate() {
-        let StepRequest::Service(spec, _) = &step.asked else { continue };
+        let StepRequest::Service(spec, _) = &step.request else { continue };
         let mut taken = BTreeMap::<usize, Vec<String>>::new();
         for name in names(spec) {
             if let Some(owner) = old_owners.remove(&name).filter(|owner| *owner > index) {

@@ -80,7 +80,7 @@ pub use crate::compat::{Told, of_stack};
 /// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
 
-/// The label that says what a service's image was called before it was pinned.
+/// The label that holds a service's image name from before it was pinned.
 const IMAGE: &str = "com.docker.stack.image";
 
 /// When to resolve an image tag at its registry.
@@ -126,7 +126,7 @@ pub struct DeployStack {
 pub struct Prepared {
     stack: String,
     prune: bool,
-    wanted: desired::DesiredStack,
+    desired: desired::DesiredStack,
     rollback: Option<rollback::Rollback>,
 }
 
@@ -201,10 +201,10 @@ impl Swarm {
     pub async fn prepare_stack(
         &self,
         project: &skep_compose::Project,
-        how: DeployStack,
+        options: DeployStack,
         registries: &PullOptions,
     ) -> Result<Prepared> {
-        self.prepare_stack_with_images(project, how, registries, &BTreeMap::new()).await
+        self.prepare_stack_with_images(project, options, registries, &BTreeMap::new()).await
     }
 
     /// As [`Self::prepare_stack`], but uses `images`, which are keyed by the services' names in the file, as they are.
@@ -215,30 +215,30 @@ impl Swarm {
     pub async fn prepare_stack_with_images(
         &self,
         project: &skep_compose::Project,
-        how: DeployStack,
+        options: DeployStack,
         registries: &PullOptions,
         images: &BTreeMap<String, BuiltImage>,
     ) -> Result<Prepared> {
         check_name(&project.name)?;
-        let mut wanted = desired::build_desired_stack(project)?;
+        let mut desired = desired::build_desired_stack(project)?;
         let state = self.fetch_stack_state(&project.name).await?;
         // Fail before waiting for a registry.
-        state.require_external_objects_exist(&wanted)?;
-        self.check_renamed_volumes(project, &mut wanted, &state, how.prune).await?;
+        state.require_external_objects_exist(&desired)?;
+        self.check_renamed_volumes(project, &mut desired, &state, options.prune).await?;
         let mut built = built_images::earlier_builds(project, &state);
         built.extend(images.clone());
         self.require_built_images_exist(project, &built).await?;
-        let pinned = built_images::assign(project, &built, &mut wanted);
+        let pinned = built_images::assign(project, &built, &mut desired);
         let misplaced = routes::misplaced_label_warnings(project);
         if !misplaced.is_empty() && self.reads_traefik_labels().await? {
-            wanted.warnings.extend(misplaced);
+            desired.warnings.extend(misplaced);
         }
-        let pruned = state.services.keys().filter(|_| how.prune).map(String::as_str).collect::<Vec<_>>();
-        let differences = self.label_warnings(&Vec::from_iter(&wanted.services), &pruned).await?;
-        wanted.warnings.extend(differences);
-        self.pin_stack_images(&mut wanted, &state, how.resolve, pinned, registries).await?;
-        built_images::warn_of_moved_tags(project, &built, &state, &mut wanted);
-        Ok(Prepared { stack: project.name.clone(), prune: how.prune, wanted, rollback: None })
+        let pruned = state.services.keys().filter(|_| options.prune).map(String::as_str).collect::<Vec<_>>();
+        let differences = self.label_warnings(&Vec::from_iter(&desired.services), &pruned).await?;
+        desired.warnings.extend(differences);
+        self.pin_stack_images(&mut desired, &state, options.resolve, pinned, registries).await?;
+        built_images::warn_of_moved_tags(project, &built, &state, &mut desired);
+        Ok(Prepared { stack: project.name.clone(), prune: options.prune, desired, rollback: None })
     }
 
     /// Rejects services that have only `build` if their image is missing on this host.
@@ -263,10 +263,10 @@ impl Swarm {
         match missing.await? {
             None => Ok(()),
             Some((key, image)) => {
-                let words = format!(
+                let message = format!(
                     "a swarm builds nothing, and {image} is not here: run `skep compose build` first, or deploy with --build"
                 );
-                Err(invalid_project_error(project.key_error(&["services", &key, "build"], words)))
+                Err(invalid_project_error(project.key_error(&["services", &key, "build"], message)))
             }
         }
     }
@@ -278,12 +278,12 @@ impl Swarm {
     /// recorded in the plan.
     pub async fn plan_stack(&self, prepared: &Prepared) -> Result<Plan> {
         let mut state = self.fetch_stack_state(&prepared.stack).await?;
-        state.require_external_objects_exist(&prepared.wanted)?;
+        state.require_external_objects_exist(&prepared.desired)?;
         let mut plan = plan::build_release_plan(prepared, &mut state)?;
         if prepared.rollback.is_none() {
             self.plan_retries(&mut plan).await?;
         }
-        // Another secret or config replaces tasks, too.
+        // A changed secret or config also replaces tasks.
         self.dry_run_plan(&mut plan).await?;
         plan.set_replaced_tasks(self.tasks_replaced_by(&plan.changed).await?);
         plan.add_job_warnings();
@@ -296,10 +296,10 @@ impl Swarm {
             }
         }
         let paths: BTreeSet<String> =
-            prepared.wanted.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
+            prepared.desired.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
         plan.warnings.extend(paths);
         let mut deployed = Vec::new();
-        for spec in &prepared.wanted.services {
+        for spec in &prepared.desired.services {
             let current = spec.name.as_ref().and_then(|name| state.services.get(name));
             deployed.push(current.map_or(spec, |current| plan.changed.get(&current.id).unwrap_or(&current.spec)));
         }
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stack_is_called_as_what_belongs_to_it_can_be() {
+    fn invalid_stack_names_are_rejected() {
         for (name, is_sound) in [("app", true), ("App-1.b_c", true), ("", false), ("-a", false), ("a b", false)] {
             assert_eq!(check_name(name).is_ok(), is_sound, "{name:?}");
         }

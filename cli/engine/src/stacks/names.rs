@@ -22,16 +22,16 @@ pub(super) fn service_aliases_on_network(project: &Project, key: &str, network: 
 
 /// Warns of links to services that are not found by the link's name.
 pub(super) fn warn_unresolvable_links(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) {
-    let is_own = |network: &str| {
+    let is_user_defined = |network: &str| {
         let found = project.networks.get(network);
         found.is_some_and(|network| !PREDEFINED_NETWORKS.contains(&network.name.as_str()))
     };
     for (linked, name) in parse_service_links(service) {
-        let mut networks = service.networks.keys().filter(|network| is_own(network));
+        let mut networks = service.networks.keys().filter(|network| is_user_defined(network));
         if !networks.any(|network| contains_name(&service_aliases_on_network(project, linked, network), name)) {
-            let words =
+            let message =
                 format!("not in a swarm: no network of both can have {name:?} for {linked} alone: use an alias there");
-            warnings.push(project.warning(&["services", key, "links"], words));
+            warnings.push(project.warning(&["services", key, "links"], message));
         }
     }
 }
@@ -57,12 +57,12 @@ fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|known| known == name)
 }
 
-/// Whether a name on a network is that of another service than this one.
+/// Whether another service uses this name on the network.
 fn is_alias_taken(project: &Project, key: &str, network: &str, name: &str) -> bool {
     let mut present = project.services.iter().filter(|(_, service)| service.networks.contains_key(network));
     present.any(|(other, service)| {
         let is_called_so = other != key && contains_name(&aliases_without_links(other, service, network), name);
-        is_called_so || parse_service_links(service).any(|(linked, wanted)| wanted == name && linked != key)
+        is_called_so || parse_service_links(service).any(|(linked, alias)| alias == name && linked != key)
     })
 }
 
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_names_and_links_are_aliases() {
+    fn stack_container_names_and_links_become_network_aliases() {
         let project = project(FILE);
         let names = |key: &str| service_aliases_on_network(&project, key, "default");
         assert_eq!(names("web"), ["web", "site"]);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_means_one_service() {
+    fn ambiguous_or_unreachable_link_alias_is_dropped_with_warning() {
         let expected = "/p/compose.yaml:5: services.web.links: not in a swarm: no network of both can have \"mysql\"";
         for (text, replaced) in [
             ("aliases: [rest]", "aliases: [mysql]"),

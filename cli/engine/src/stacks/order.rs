@@ -47,9 +47,9 @@ pub(super) fn sort_plan_steps(plan: &mut Plan) {
     let (first, services): (Vec<Step>, Vec<Step>) = std::mem::take(&mut plan.steps).into_iter().partition(is_first);
     let order = {
         // Unchanged services are nodes too: dependencies lead through them.
-        let steps = services.iter().map(|step| (step.name.as_str(), &step.asked));
+        let steps = services.iter().map(|step| (step.name.as_str(), &step.request));
         let nodes: Vec<(&str, &StepRequest)> =
-            steps.chain(plan.dormant.iter().map(|(name, asked)| (name.as_str(), asked))).collect();
+            steps.chain(plan.dormant.iter().map(|(name, request)| (name.as_str(), request))).collect();
         let dependencies = dependency_edges(&nodes);
         let required = [dependencies.clone(), resource_handover_edges(&nodes, exclusive_ports_and_addresses)].concat();
         topological_sort(nodes.len(), &[required.clone(), resource_handover_edges(&nodes, exclusive_routes)].concat())
@@ -66,8 +66,8 @@ pub(super) fn sort_plan_steps(plan: &mut Plan) {
 fn dependency_edges(nodes: &[(&str, &StepRequest)]) -> Vec<(usize, usize)> {
     let indexes: BTreeMap<&str, usize> = nodes.iter().map(|(name, _)| *name).zip(0..).collect();
     let mut edges = Vec::new();
-    for (index, (_, asked)) in nodes.iter().enumerate() {
-        let StepRequest::Service(spec, _) = asked else { continue };
+    for (index, (_, request)) in nodes.iter().enumerate() {
+        let StepRequest::Service(spec, _) = request else { continue };
         let earlier = spec.after.iter().flatten().filter_map(|dependency| indexes.get(dependency.service.as_str()));
         edges.extend(earlier.map(|earlier| (*earlier, index)));
     }
@@ -80,8 +80,8 @@ fn resource_handover_edges(
     resources: fn(&ServiceSpec) -> BTreeSet<ExclusiveResource<'_>>,
 ) -> Vec<(usize, usize)> {
     let (mut freed, mut taken) = (Vec::new(), BTreeMap::<ExclusiveResource<'_>, Vec<usize>>::new());
-    for (index, (_, asked)) in nodes.iter().enumerate() {
-        let StepRequest::Service(spec, present) = asked else { continue };
+    for (index, (_, request)) in nodes.iter().enumerate() {
+        let StepRequest::Service(spec, present) = request else { continue };
         let mut before = present.as_ref().map(|present| resources(&present.spec)).unwrap_or_default();
         for resource in resources(spec) {
             if !before.remove(&resource) {

@@ -33,7 +33,7 @@ const INDEX_LENGTH: usize = 16;
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Plan {
-    /// The stack; empty for one service.
+    /// The stack's name; empty in a plan for a single service.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stack: String,
     /// A hash that changes whenever the stack, its file or an image tag's digest does; empty for a single service.
@@ -58,7 +58,7 @@ pub struct Plan {
     pub(super) rollback: Option<Rollback>,
 }
 
-/// One object that is made, changed or removed.
+/// One object that is created, changed or removed.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Step {
@@ -87,7 +87,7 @@ pub struct Step {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     #[serde(skip)]
-    pub(super) asked: StepRequest,
+    pub(super) request: StepRequest,
 }
 
 /// Kinds of objects that a stack has.
@@ -124,7 +124,7 @@ pub enum Action {
     Create,
     /// The object is updated, and its tasks keep running.
     Update,
-    /// It changes, and tasks are replaced.
+    /// The object changes, and tasks are replaced.
     Replace,
     /// The object is removed.
     Remove,
@@ -158,8 +158,8 @@ pub(super) enum StepRequest {
 
 impl Step {
     /// Records why the swarm would reject the step, unless a reason is already recorded.
-    pub(super) fn record_rejection(&mut self, words: String) {
-        self.refused.get_or_insert(words);
+    pub(super) fn record_rejection(&mut self, message: String) {
+        self.refused.get_or_insert(message);
         if self.action == Action::Compare {
             self.action = Action::Update;
         }
@@ -174,19 +174,19 @@ impl Plan {
 
     /// Records which secrets and configs change content, from the managers' result for each step. Returns the ids of
     /// the services whose tasks are replaced as a result.
-    pub(super) fn record_secret_and_config_changes(&mut self, told: Vec<NewVersion>) -> BTreeSet<String> {
-        let (mut told, mut services) = (told.into_iter(), BTreeSet::new());
+    pub(super) fn record_secret_and_config_changes(&mut self, versions: Vec<NewVersion>) -> BTreeSet<String> {
+        let (mut versions, mut services) = (versions.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
-            let told = told.next().unwrap_or_default();
-            let StepRequest::Blob(kind, spec, Some(present)) = &step.asked else { return true };
+            let versions = versions.next().unwrap_or_default();
+            let StepRequest::Blob(kind, spec, Some(present)) = &step.request else { return true };
             // Rejected steps have no result, and leaders of earlier releases return none.
-            if told.number == 0 {
+            if versions.number == 0 {
                 return true;
             }
-            if Some(told.number) != present.content_version {
+            if Some(versions.number) != present.content_version {
                 let after = if *kind == BlobKind::Config { config_content_as_json(spec) } else { Value::Null };
                 step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after });
-                services.extend(told.services);
+                services.extend(versions.services);
             }
             step.action = Action::Update;
             !step.changes.is_empty()
@@ -203,7 +203,7 @@ impl Plan {
     pub(super) fn unchanged_services_to_update(&self) -> Vec<Service> {
         let changed = self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(present)) = &step.asked { Some(present.id.clone()) } else { None }
+            if let StepRequest::Blob(_, _, Some(present)) = &step.request { Some(present.id.clone()) } else { None }
         };
         let changed: BTreeSet<String> = changed.filter_map(id).collect();
         let uses = |service: &&Service| {
@@ -214,10 +214,9 @@ impl Plan {
                     && file.secret_id.iter().chain(&file.config_id).any(|id| changed.contains(id))
             })
         };
-        let present = self
-            .dormant
-            .values()
-            .filter_map(|asked| if let StepRequest::Service(_, present) = asked { present.as_deref() } else { None });
+        let present = self.dormant.values().filter_map(|request| {
+            if let StepRequest::Service(_, present) = request { present.as_deref() } else { None }
+        });
         present.filter(uses).cloned().collect()
     }
 
@@ -232,12 +231,12 @@ impl Plan {
                 Some(Action::Remove) => continue,
                 Some(_) => {}
                 None => {
-                    let asked = self.dormant.remove(&name).unwrap_or(StepRequest::Nothing);
+                    let request = self.dormant.remove(&name).unwrap_or(StepRequest::Nothing);
                     planned.insert(name.clone(), Action::Update);
-                    self.steps.push(new_step(Kind::Service, name, Action::Update, asked));
+                    self.steps.push(new_step(Kind::Service, name, Action::Update, request));
                 }
             }
-            // As if it were forced to: no task has that content yet.
+            // Treat it as a forced update: no task has the new content yet.
             self.changed.entry(service.id).or_insert(service.spec).task_template.force_update += 1;
         }
         self.unchanged.retain(|name| !planned.contains_key(name));
@@ -259,7 +258,7 @@ impl Plan {
             return self.warnings.extend(self.changed.values().filter_map(job_rerun_warning));
         }
         for step in &mut self.steps {
-            if matches!(&step.asked, StepRequest::Service(spec, _) if is_job(spec) && spec.schedule.is_none()) {
+            if matches!(&step.request, StepRequest::Service(spec, _) if is_job(spec) && spec.schedule.is_none()) {
                 self.warnings.push(format!("{} is a job: it does not run again without --run-jobs", step.name));
                 if step.action == Action::Replace {
                     (step.action, step.tasks) = (Action::Update, Vec::new());
@@ -299,14 +298,14 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
 /// Plans a deploy or a rollback, with the document of its release.
 pub(super) fn build_release_plan(prepared: &Prepared, state: &mut State) -> Result<Plan> {
     let restored = prepared.rollback.as_ref().map(|rollback| rollback.restore_versions(state)).unwrap_or_default();
-    let mut plan = build_stack_plan(&prepared.stack, prepared.wanted.clone(), state, prepared.prune)?;
+    let mut plan = build_stack_plan(&prepared.stack, prepared.desired.clone(), state, prepared.prune)?;
     if let Some(rollback) = &prepared.rollback {
         plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
         plan.steps.splice(..0, restored);
     }
     plan.warnings.extend(lost_setting_warnings(&plan, state));
     let removed = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
-    let document = Document::new(&prepared.wanted, state, &Vec::from_iter(removed));
+    let document = Document::new(&prepared.desired, state, &Vec::from_iter(removed));
     Ok(Plan { document: Some(document), rollback: prepared.rollback.clone(), ..plan })
 }
 
@@ -315,7 +314,7 @@ fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
     let (mut removed, mut after) = (Vec::new(), Vec::new());
     let mut remaining = BTreeMap::from_iter(&state.services);
     for step in &plan.steps {
-        match &step.asked {
+        match &step.request {
             StepRequest::Service(spec, None) => after.push(&**spec),
             StepRequest::Removal(_) => removed.extend(remaining.remove(&step.name).map(|service| &service.spec)),
             _ => {}
@@ -352,38 +351,38 @@ fn shared_volume_warnings(services: &[&ServiceSpec]) -> Vec<String> {
 ///
 /// # Errors
 /// A service specification is invalid.
-pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
-    wanted.services.iter_mut().for_each(|spec| state.resolve_names_to_ids(spec));
-    let names: BTreeSet<&str> = wanted.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
-    let left = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
-    let left: Vec<String> = left.cloned().collect();
+pub(super) fn build_stack_plan(stack: &str, mut desired: DesiredStack, state: &State, prune: bool) -> Result<Plan> {
+    desired.services.iter_mut().for_each(|spec| state.resolve_names_to_ids(spec));
+    let names: BTreeSet<&str> = desired.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
+    let pruned = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
+    let pruned: Vec<String> = pruned.cloned().collect();
     let mut plan = Plan {
         stack: stack.to_owned(),
-        index: compute_plan_hash(stack, &wanted, &left, state),
-        warnings: wanted.warnings,
+        index: compute_plan_hash(stack, &desired, &pruned, state),
+        warnings: desired.warnings,
         ..Plan::default()
     };
     let remedy = format!("remove it with its stack by `skep stack rm {stack}`, or give it another name");
-    for mut request in wanted.networks {
+    for mut request in desired.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
             Some(present) => plan.warnings.extend(drift::network_drift_warning(&request, present, &remedy)),
             None => {
-                reserve_static_addresses(&mut request, &wanted.services);
+                reserve_static_addresses(&mut request, &desired.services);
                 let name = request.name.clone();
                 plan.steps.push(new_step(Kind::Network, name, Action::Create, StepRequest::Network(Box::new(request))));
             }
         }
     }
-    for (kind, spec) in wanted.blobs {
+    for (kind, spec) in desired.secrets_and_configs {
         let present = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
         plan.steps.push(plan_secret_or_config(kind, spec, present));
     }
     // Removals come first: other services may be about to take their ports and addresses.
-    for name in left {
+    for name in pruned {
         let id = state.services.get(&name).map(|service| service.id.clone()).unwrap_or_default();
         plan.steps.push(new_step(Kind::Service, name, Action::Remove, StepRequest::Removal(id)));
     }
-    for spec in wanted.services {
+    for spec in desired.services {
         let name = spec.name.clone().unwrap_or_default();
         match state.services.get(&name) {
             None => {
@@ -392,8 +391,9 @@ pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &St
                 diff_json(IMAGE_FIELD, &Value::Null, &json!(image), &mut changes);
                 diff_json("Routes", &Value::Null, &json!(spec.routes), &mut changes);
                 let grants = privileges::gained_host_privileges(None, &spec);
-                let made = new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
-                plan.steps.push(Step { changes, grants, ..made });
+                let create_step =
+                    new_step(Kind::Service, name, Action::Create, StepRequest::Service(Box::new(spec), None));
+                plan.steps.push(Step { changes, grants, ..create_step });
             }
             Some(present) => match plan_existing_service(name.clone(), spec.clone(), present)? {
                 Some((step, after)) => {
@@ -412,7 +412,7 @@ pub(super) fn build_stack_plan(stack: &str, mut wanted: DesiredStack, state: &St
     Ok(plan)
 }
 
-pub(super) fn new_step(kind: Kind, name: String, action: Action, asked: StepRequest) -> Step {
+pub(super) fn new_step(kind: Kind, name: String, action: Action, request: StepRequest) -> Step {
     let (changes, tasks) = (Vec::new(), Vec::new());
     Step {
         kind,
@@ -424,20 +424,20 @@ pub(super) fn new_step(kind: Kind, name: String, action: Action, asked: StepRequ
         order: None,
         grants: Vec::new(),
         refused: None,
-        asked,
+        request,
     }
 }
 
 fn plan_secret_or_config(kind: BlobKind, spec: BlobSpec, present: Option<&Blob>) -> Step {
-    let word = if kind == BlobKind::Config { Kind::Config } else { Kind::Secret };
+    let step_kind = if kind == BlobKind::Config { Kind::Config } else { Kind::Secret };
     let name = spec.name.clone().unwrap_or_default();
     let mut changes = Vec::new();
     if let Some(present) = present {
         diff_json("Labels", &json!(present.spec.labels), &json!(spec.labels), &mut changes);
     }
     let action = if present.is_some() { Action::Compare } else { Action::Create };
-    let asked = StepRequest::Blob(kind, Box::new(spec), present.cloned().map(Box::new));
-    Step { changes, ..new_step(word, name, action, asked) }
+    let request = StepRequest::Blob(kind, Box::new(spec), present.cloned().map(Box::new));
+    Step { changes, ..new_step(step_kind, name, action, request) }
 }
 
 /// A config's content, for display.
@@ -473,7 +473,7 @@ fn plan_existing_service(name: String, spec: ServiceSpec, present: &Service) -> 
 fn build_service_update_step(
     name: String,
     Comparison { before, after }: Comparison,
-    asked: StepRequest,
+    request: StepRequest,
 ) -> Option<(Step, ServiceSpec)> {
     if before == after {
         return None;
@@ -485,7 +485,7 @@ fn build_service_update_step(
         format!("service mode change is not allowed: {name} is {old}, and {new} in the file: remove the service first")
     });
     let grants = privileges::gained_host_privileges(Some(&before), &after);
-    Some((Step { changes, grants, refused, ..new_step(Kind::Service, name, Action::Update, asked) }, after))
+    Some((Step { changes, grants, refused, ..new_step(Kind::Service, name, Action::Update, request) }, after))
 }
 
 /// The fields that differ, each with its path.
@@ -493,8 +493,8 @@ pub(super) fn diff_json(path: &str, before: &Value, after: &Value, found: &mut V
     match (before, after) {
         (before, after) if before == after => {}
         (Value::Object(old), Value::Object(new)) => {
-            let more = new.keys().filter(|key| !old.contains_key(*key));
-            for key in old.keys().chain(more) {
+            let added = new.keys().filter(|key| !old.contains_key(*key));
+            for key in old.keys().chain(added) {
                 let value = |fields: &serde_json::Map<String, Value>| fields.get(key).cloned().unwrap_or_default();
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
                 diff_json(&path, &value(old), &value(new), found);
@@ -505,19 +505,19 @@ pub(super) fn diff_json(path: &str, before: &Value, after: &Value, found: &mut V
 }
 
 /// A hash of everything that the plan depends on, except the contents of secrets, which could be guessed from it.
-fn compute_plan_hash(stack: &str, wanted: &DesiredStack, left: &[String], state: &State) -> String {
+fn compute_plan_hash(stack: &str, desired: &DesiredStack, pruned: &[String], state: &State) -> String {
     let services: Vec<_> = state.services.values().map(|service| (&service.id, &service.spec)).collect();
     let networks = state.networks.values().filter(|network| belongs_to_stack(network.labels.as_ref(), stack));
     let networks: Vec<&str> = networks.map(|network| network.id.as_str()).collect();
-    let blobs = state.secrets.values().chain(state.configs.values());
-    let blobs = blobs.filter(|blob| belongs_to_stack(blob.spec.labels.as_ref(), stack));
-    let blobs: Vec<_> = blobs.map(|blob| (&blob.id, blob.content_version)).collect();
-    let asked = wanted.blobs.iter().map(|(kind, spec)| match kind {
+    let current_objects = state.secrets.values().chain(state.configs.values());
+    let current_objects = current_objects.filter(|object| belongs_to_stack(object.spec.labels.as_ref(), stack));
+    let current_objects: Vec<_> = current_objects.map(|object| (&object.id, object.content_version)).collect();
+    let desired_objects = desired.secrets_and_configs.iter().map(|(kind, spec)| match kind {
         BlobKind::Config => json!(spec),
         _ => json!(BlobSpec { data: None, ..spec.clone() }),
     });
-    let asked: Vec<Value> = asked.collect();
-    let all = json!([services, networks, blobs, wanted.services, wanted.networks, asked, left]);
+    let desired_objects: Vec<Value> = desired_objects.collect();
+    let all = json!([services, networks, current_objects, desired.services, desired.networks, desired_objects, pruned]);
     let mut index = Digest::of(all.to_string().as_bytes()).hex();
     index.truncate(INDEX_LENGTH);
     index
@@ -535,11 +535,11 @@ mod tests {
         build_stack_plan("app", build_desired_stack(&project(text)).unwrap(), state, prune).unwrap()
     }
 
-    /// The swarm after a plan was carried out.
+    /// The swarm's state after a plan was applied.
     fn done(plan: Plan) -> State {
         let mut state = State::default();
         for step in plan.steps {
-            match step.asked {
+            match step.request {
                 StepRequest::Service(mut spec, _) => {
                     state.resolve_names_to_ids(&mut spec);
                     let spec = Comparison::new(&spec, &spec).unwrap().after;
@@ -552,12 +552,12 @@ mod tests {
                     state.networks.insert(step.name, Network { scope, driver: request.driver, ..network });
                 }
                 StepRequest::Blob(kind, spec, _) => {
-                    // As a list shows them.
+                    // List responses omit the data.
                     let spec = BlobSpec { data: None, ..*spec };
-                    let blob =
+                    let object =
                         Blob { id: step.name.clone(), spec, content_version: Some(FIRST.number), ..Blob::default() };
-                    let blobs = if kind == BlobKind::Config { &mut state.configs } else { &mut state.secrets };
-                    blobs.insert(step.name, blob);
+                    let objects = if kind == BlobKind::Config { &mut state.configs } else { &mut state.secrets };
+                    objects.insert(step.name, object);
                 }
                 StepRequest::Removal(_) | StepRequest::Nothing => {}
             }
@@ -565,15 +565,15 @@ mod tests {
         state
     }
 
-    /// What the managers tell of a secret or a config that holds what it has held from the beginning.
+    /// The managers' response for a secret or config that still has its initial content.
     const FIRST: NewVersion = NewVersion { number: 1, services: Vec::new() };
 
-    /// And of one that does not; with the services whose tasks that replaces.
+    /// The managers' response for changed content, with the services whose tasks it replaces.
     fn second(services: &[&str]) -> NewVersion {
         NewVersion { number: 2, services: services.iter().map(|id| (*id).to_owned()).collect() }
     }
 
-    /// The plan once the managers have told that all secrets and configs hold the same.
+    /// The plan after the managers have reported all secrets and configs as unchanged.
     fn settled(mut plan: Plan) -> Plan {
         assert!(plan.record_secret_and_config_changes(vec![FIRST; plan.steps.len()]).is_empty());
         plan
@@ -583,28 +583,28 @@ mod tests {
                         db: {image: db}\nconfigs:\n  page: {content: hello}\n";
 
     #[test]
-    fn the_same_file_again_changes_nothing() {
+    fn redeploying_unchanged_stack_file_plans_no_steps() {
         let first = planned(FILE, &State::default(), false);
-        let made: Vec<_> = first.steps.iter().map(|step| (step.kind, step.name.as_str())).collect();
+        let created: Vec<_> = first.steps.iter().map(|step| (step.kind, step.name.as_str())).collect();
         let expected = [
             (Kind::Network, "app_default"),
             (Kind::Config, "app_page"),
             (Kind::Service, "app_db"),
             (Kind::Service, "app_web"),
         ];
-        assert_eq!(made, expected);
+        assert_eq!(created, expected);
         let state = done(first.clone());
-        let again = settled(planned(FILE, &state, true));
-        assert!(again.is_empty(), "{:?}", again.steps);
-        assert_eq!(again.unchanged, ["app_db", "app_web"]);
-        assert_ne!(again.index, first.index, "the stack is there");
-        assert_eq!(again.index, planned(FILE, &state, true).index);
-        // Without the managers nobody can say so.
+        let replanned = settled(planned(FILE, &state, true));
+        assert!(replanned.is_empty(), "{:?}", replanned.steps);
+        assert_eq!(replanned.unchanged, ["app_db", "app_web"]);
+        assert_ne!(replanned.index, first.index, "the stack is there");
+        assert_eq!(replanned.index, planned(FILE, &state, true).index);
+        // Only the managers can confirm that the config's content is unchanged.
         assert!(!planned(FILE, &state, true).is_empty());
     }
 
     #[test]
-    fn what_changes_is_named_and_what_is_left_goes() {
+    fn stack_plan_lists_changed_fields_and_prunes_removed_services() {
         let state = done(planned(FILE, &State::default(), false));
         let text = FILE
             .replace("A: b", "A: c")
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_says_its_image_and_what_is_replaced_how() {
+    fn stack_plan_shows_image_on_create_and_update_policy_on_replace() {
         let first = planned(FILE, &State::default(), false);
         let image = Change { field: IMAGE_FIELD.to_owned(), before: Value::Null, after: json!("nginx") };
         assert_eq!(first.steps[3].changes, [image]);
@@ -641,9 +641,9 @@ mod tests {
 
     #[test]
     fn a_route_is_free_before_another_service_takes_it() {
-        let file = |api: &str, web: &str, more: &str| {
+        let file = |api: &str, web: &str, extra_keys: &str| {
             format!(
-                "services:\n  api: {{image: i, x-skep: {{routes: [{api}]}}}}\n  web: {{image: i, x-skep: {{routes: [{web}]}}{more}}}\n"
+                "services:\n  api: {{image: i, x-skep: {{routes: [{api}]}}}}\n  web: {{image: i, x-skep: {{routes: [{web}]}}{extra_keys}}}\n"
             )
         };
         let state = done(planned(&file("'a:80'", "'w:80'", ""), &State::default(), false));
@@ -664,14 +664,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_swarm_will_refuse_is_said_before() {
+    fn stack_plan_marks_service_mode_change_as_rejected() {
         let state = done(planned("services: {web: {image: a}}\n", &State::default(), false));
         let plan = planned("services: {web: {image: a, deploy: {mode: global}}}\n", &state, false);
         assert!(plan.steps[0].refused.as_ref().unwrap().contains("app_web is replicated, and global in the file"));
     }
 
     #[test]
-    fn what_a_secret_holds_is_compared_by_the_managers_and_in_no_plan() {
+    fn secret_content_is_compared_by_managers_and_omitted_from_plan() {
         let project =
             |text: &str| format!("services: {{web: {{image: a, secrets: [s]}}}}\nsecrets:\n  s: {{content: {text}}}\n");
         let state = done(planned(&project("hunter2"), &State::default(), false));
@@ -684,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn services_whose_tasks_another_content_replaces_are_named() {
+    fn stack_plan_lists_services_replaced_by_config_change() {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(&FILE.replace("hello", "bye"), &state, false);
         let replaced = plan.record_secret_and_config_changes(vec![second(&["app_web"])]);
@@ -694,12 +694,12 @@ mod tests {
         let steps: Vec<_> = plan.steps.iter().map(|step| (step.action, step.name.as_str())).collect();
         assert_eq!(steps, [(Action::Update, "app_page"), (Action::Replace, "app_web")]);
         assert_eq!(plan.steps[1].tasks, ["app_web.1"]);
-        assert!(matches!(plan.steps[1].asked, StepRequest::Service(..)), "it is updated in its turn");
+        assert!(matches!(plan.steps[1].request, StepRequest::Service(..)), "it is updated in its turn");
         assert_eq!(plan.unchanged, ["app_db"]);
     }
 
     #[test]
-    fn what_the_swarm_refuses_is_no_question_any_more() {
+    fn rejected_plan_step_is_no_longer_pending_comparison() {
         let state = done(planned(FILE, &State::default(), false));
         let mut plan = planned(FILE, &state, false);
         plan.steps[0].record_rejection("too long".to_owned());

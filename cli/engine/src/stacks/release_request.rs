@@ -65,7 +65,7 @@ impl Swarm {
 }
 
 fn blob_with_new_content(step: &Step) -> Option<&str> {
-    let StepRequest::Blob(_, _, Some(blob)) = &step.asked else { return None };
+    let StepRequest::Blob(_, _, Some(blob)) = &step.request else { return None };
     let may_change = step.action == Action::Compare || step.changes.iter().any(|change| change.field == DATA_FIELD);
     may_change.then_some(&blob.id)
 }
@@ -83,7 +83,7 @@ struct ChangeBuilder<'a> {
 
 impl ChangeBuilder<'_> {
     async fn build(&mut self, step: &Step) -> Result<Option<Change>> {
-        Ok(Some(match &step.asked {
+        Ok(Some(match &step.request {
             StepRequest::Nothing => return Ok(None),
             StepRequest::Network(request) => Change::CreateNetwork(networks::to_overlay_request(request)?),
             StepRequest::Blob(kind, spec, None) => Change::CreateBlob(blobs::to_create_request(*kind, spec)?),

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The result of removing a stack.
 #[derive(Debug, Default)]
 pub struct RemovedStack {
-    /// How many objects it had.
+    /// How many objects the stack had.
     pub count: usize,
     /// Ids of its services.
     pub services: Vec<String>,
@@ -34,12 +34,12 @@ pub struct RemovedStack {
 }
 
 impl Swarm {
-    /// Removes all of a stack's objects and reports each to `tell`. Its history is deleted too. The tasks stop in
+    /// Removes all of a stack's objects and reports each to `report`. Its history is deleted too. The tasks stop in
     /// the background.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
-    pub async fn remove_stack(&self, stack: &str, tell: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
+    pub async fn remove_stack(&self, stack: &str, report: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
         let mut removed = RemovedStack::default();
         // First, or a running release could create services again.
         match self.client().remove_releases(RemoveReleasesRequest { stack: stack.to_owned() }).await {
@@ -47,22 +47,22 @@ impl Swarm {
             _ => {}
         }
         for service in self.list_services(&ListServices { filters: stack_filters(stack) }).await? {
-            tell(StepNotice::new("Removing", Kind::Service, service.name()));
+            report(StepNotice::new("Removing", Kind::Service, service.name()));
             removed.record_result(self.remove_service(&service.id).await);
             removed.services.push(service.id);
         }
         // The tasks of `service run` hold their service's secrets and networks.
         let one_off_jobs = self.remove_one_off_jobs(&removed.services).await?;
         removed.services.extend(one_off_jobs);
-        for (kind, word) in [(BlobKind::Secret, Kind::Secret), (BlobKind::Config, Kind::Config)] {
-            for blob in self.list_blobs(kind, &ListBlobs { filters: stack_filters(stack) }).await? {
-                tell(StepNotice::new("Removing", word, blob.name()));
-                removed.record_result(self.remove_blob(kind, &blob.id).await);
+        for (kind, step_kind) in [(BlobKind::Secret, Kind::Secret), (BlobKind::Config, Kind::Config)] {
+            for object in self.list_blobs(kind, &ListBlobs { filters: stack_filters(stack) }).await? {
+                report(StepNotice::new("Removing", step_kind, object.name()));
+                removed.record_result(self.remove_blob(kind, &object.id).await);
             }
         }
         let networks = self.engine().list_networks(&ListNetworks::default()).await?.networks.into_iter();
         for network in networks.filter(|one| one.scope == "swarm" && belongs_to_stack(one.labels.as_ref(), stack)) {
-            tell(StepNotice::new("Removing", Kind::Network, &network.name));
+            report(StepNotice::new("Removing", Kind::Network, &network.name));
             removed.record_result(self.engine().remove_network(&network.id).await);
         }
         Ok(removed)
@@ -88,8 +88,8 @@ impl Swarm {
         while !services.is_empty() {
             let mut tasks = self.client().list_tasks(request.clone()).await?.tasks.into_iter().map(Task::from);
             let nodes = self.client().list_nodes(ListNodesRequest {}).await?.nodes.into_iter().map(Node::from);
-            let answering: BTreeSet<_> = nodes.filter(|node| !node.is_down()).map(|node| node.id).collect();
-            if !tasks.any(|task| task.is_on_its_node() && answering.contains(&task.node_id)) {
+            let live_nodes: BTreeSet<_> = nodes.filter(|node| !node.is_down()).map(|node| node.id).collect();
+            if !tasks.any(|task| task.is_on_its_node() && live_nodes.contains(&task.node_id)) {
                 break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

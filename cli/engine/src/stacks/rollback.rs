@@ -66,11 +66,16 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if there is no such release, or if a secret or config that it needs is gone.
-    pub async fn plan_stack_rollback(&self, stack: &str, how: RollBackStack, registries: &PullOptions) -> Result<Plan> {
+    pub async fn plan_stack_rollback(
+        &self,
+        stack: &str,
+        options: RollBackStack,
+        registries: &PullOptions,
+    ) -> Result<Plan> {
         let history = self.stack_history(stack).await?;
-        let mut plan = match how.to {
-            Some(number) => self.plan_return(stack, number, &history, how).await?,
-            None => self.plan_return_to_last_good(stack, &history, how).await?,
+        let mut plan = match options.to {
+            Some(number) => self.plan_return(stack, number, &history, options).await?,
+            None => self.plan_return_to_last_good(stack, &history, options).await?,
         };
         // There is no file for which an index could be checked.
         plan.index.clear();
@@ -82,14 +87,14 @@ impl Swarm {
         Ok(plan)
     }
 
-    async fn plan_return_to_last_good(&self, stack: &str, history: &[Release], how: RollBackStack) -> Result<Plan> {
+    async fn plan_return_to_last_good(&self, stack: &str, history: &[Release], options: RollBackStack) -> Result<Plan> {
         let is_good = |release: &&Release| release.state() == ReleaseState::Succeeded;
         for release in history.iter().rev().filter(is_good) {
-            let plan = self.plan_return(stack, release.number, history, how).await?;
+            let plan = self.plan_return(stack, release.number, history, options).await?;
             // After a failure that has undone itself, `deploy || rollback` must not go back any further.
             let Some(latest) = history.last().filter(is_good).filter(|_| plan.is_empty()) else { return Ok(plan) };
             let is_rotated = |old: &ReleaseBlob| latest.blobs.iter().any(|new| new.id == old.id && new != old);
-            if !how.with_secrets && release.blobs.iter().any(|blob| blob.is_secret && is_rotated(blob)) {
+            if !options.with_secrets && release.blobs.iter().any(|blob| blob.is_secret && is_rotated(blob)) {
                 return Err(Error::conflict(format!(
                     "release {} differs from what runs only in the values of secrets: add --with-secrets to restore \
                      them, or choose a release with --to",
@@ -102,10 +107,10 @@ impl Swarm {
         )))
     }
 
-    async fn plan_return(&self, stack: &str, number: u64, history: &[Release], how: RollBackStack) -> Result<Plan> {
+    async fn plan_return(&self, stack: &str, number: u64, history: &[Release], options: RollBackStack) -> Result<Plan> {
         let (release, desired) = self.read_release(stack, number).await?;
         let state = self.fetch_stack_state(stack).await?;
-        let plan = async { self.plan_stack(&prepare_rollback(&release, desired, history, &state, how)?).await };
+        let plan = async { self.plan_stack(&prepare_rollback(&release, desired, history, &state, options)?).await };
         plan.await.map_err(|error| error.because(format!("cannot return to release {number}")))
     }
 }
@@ -115,17 +120,17 @@ pub(super) fn prepare_rollback(
     mut desired: DesiredStack,
     history: &[Release],
     state: &State,
-    how: RollBackStack,
+    options: RollBackStack,
 ) -> Result<Prepared> {
     if release.state() != ReleaseState::Succeeded {
-        if let Some(job) = find_unfinished_job(release, &desired).filter(|_| !how.run_jobs) {
+        if let Some(job) = find_unfinished_job(release, &desired).filter(|_| !options.run_jobs) {
             return Err(Error::conflict(format!(
                 "its job {job} is not known to have completed: add --run-jobs, or choose a release that succeeded"
             )));
         }
         desired.warnings.push(format!("release {} has not succeeded", release.number));
     }
-    let versions = select_versions(release, &mut desired, state, how.with_secrets)?;
+    let versions = select_versions(release, &mut desired, state, options.with_secrets)?;
     let later = history.iter().filter(|other| other.number > release.number);
     let entries = later
         .flat_map(|other| &other.services)
@@ -136,8 +141,8 @@ pub(super) fn prepare_rollback(
         desired.warnings.push(format!("{name} stays, because no release created it"));
     }
     desired.warnings.extend(changed_mount_warnings(state, &desired.services)?);
-    let rollback = Rollback { to: release.number, run_jobs: how.run_jobs, versions, removable };
-    Ok(Prepared { stack: release.stack.clone(), prune: true, wanted: desired, rollback: Some(rollback) })
+    let rollback = Rollback { to: release.number, run_jobs: options.run_jobs, versions, removable };
+    Ok(Prepared { stack: release.stack.clone(), prune: true, desired, rollback: Some(rollback) })
 }
 
 /// A skipped job counts as completed, so skipping this one would start services whose migration never ran.
@@ -157,8 +162,11 @@ fn select_versions(
     let mut versions = Vec::new();
     for (is_secret, name) in used_secrets_and_configs(desired) {
         let kind = if is_secret { BlobKind::Secret } else { BlobKind::Config };
-        let index = desired.blobs.iter().position(|(other, spec)| *other == kind && spec.name.as_ref() == Some(&name));
-        let has_content = index.is_some_and(|index| desired.blobs[index].1.data.is_some());
+        let index = desired
+            .secrets_and_configs
+            .iter()
+            .position(|(other, spec)| *other == kind && spec.name.as_ref() == Some(&name));
+        let has_content = index.is_some_and(|index| desired.secrets_and_configs[index].1.data.is_some());
         if has_content || desired.external_blobs.contains(&(kind, name.clone())) {
             continue;
         }
@@ -180,7 +188,7 @@ fn select_versions(
         } else if current.id == old.id && current.content_versions.iter().flatten().any(|it| it.number == old.version) {
             versions.push(old.clone());
             if let Some(index) = index {
-                desired.blobs.remove(index);
+                desired.secrets_and_configs.remove(index);
             }
         } else {
             let remedy = if is_secret { "omit --with-secrets" } else { "deploy that release's file" };
@@ -192,8 +200,10 @@ fn select_versions(
 
 /// For each, whether it is a secret, and its name.
 fn used_secrets_and_configs(desired: &DesiredStack) -> BTreeSet<(bool, String)> {
-    let declared =
-        desired.blobs.iter().filter_map(|(kind, spec)| Some((*kind == BlobKind::Secret, spec.name.clone()?)));
+    let declared = desired
+        .secrets_and_configs
+        .iter()
+        .filter_map(|(kind, spec)| Some((*kind == BlobKind::Secret, spec.name.clone()?)));
     let mut used: BTreeSet<_> = declared.collect();
     for spec in &desired.services {
         used.extend(route_secrets(spec).into_iter().map(|name| (true, name)));

@@ -84,7 +84,7 @@ impl Swarm {
     /// For each volume with a backup policy, names its last backup before the first release that the plan undoes.
     pub(super) async fn describe_backups_before(&self, undone: &Release, plan: &Plan) -> Vec<String> {
         let mut volumes_by_target = BTreeMap::<&str, BTreeSet<&str>>::new();
-        for request in plan.steps.iter().map(|step| &step.asked).chain(plan.dormant.values()) {
+        for request in plan.steps.iter().map(|step| &step.request).chain(plan.dormant.values()) {
             let StepRequest::Service(_, Some(service)) = request else { continue };
             for policy in service.spec.volume_backups.iter().flatten() {
                 volumes_by_target.entry(&policy.target).or_default().insert(&policy.volume);
@@ -122,7 +122,7 @@ fn added_images(step: &Step) -> BTreeSet<String> {
         let mounted = container.mounts.iter().flatten().filter(|mount| mount.kind == "image");
         container.image.iter().chain(mounted.map(|mount| &mount.source)).cloned().collect()
     };
-    let StepRequest::Service(spec, current) = &step.asked else { return BTreeSet::new() };
+    let StepRequest::Service(spec, current) = &step.request else { return BTreeSet::new() };
     &images(spec) - &current.as_ref().map(|service| images(&service.spec)).unwrap_or_default()
 }
 

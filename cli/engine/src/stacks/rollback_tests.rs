@@ -32,13 +32,13 @@ impl Model {
         for (kind, name) in &desired.external_blobs {
             self.store_blob(*kind, &BlobSpec { name: Some(name.clone()), ..BlobSpec::default() });
         }
-        self.plan_prepared(&Prepared { stack: "app".to_owned(), prune, wanted: desired.clone(), rollback: None })
+        self.plan_prepared(&Prepared { stack: "app".to_owned(), prune, desired: desired.clone(), rollback: None })
     }
 
     /// Drops the unchanged secrets and configs, as the managers' dry run does.
     fn plan_prepared(&mut self, prepared: &Prepared) -> Plan {
         let mut plan = build_release_plan(prepared, &mut self.state).unwrap();
-        plan.steps.retain(|step| match &step.asked {
+        plan.steps.retain(|step| match &step.request {
             StepRequest::Blob(_, spec, Some(old)) => {
                 !step.changes.is_empty() || spec.data.is_some() && spec.data != old.spec.data
             }
@@ -57,8 +57,9 @@ impl Model {
     }
 
     fn plan_rollback(&mut self, number: usize, with_secrets: bool) -> Result<Plan> {
-        let ((release, desired), how) = (self.release(number), RollBackStack { with_secrets, ..Default::default() });
-        Ok(self.plan_prepared(&prepare_rollback(&release, desired, &self.history, &self.state, how)?))
+        let ((release, desired), options) =
+            (self.release(number), RollBackStack { with_secrets, ..Default::default() });
+        Ok(self.plan_prepared(&prepare_rollback(&release, desired, &self.history, &self.state, options)?))
     }
 
     fn store_blob(&mut self, kind: BlobKind, spec: &BlobSpec) {
@@ -78,7 +79,7 @@ impl Model {
         let mut names = plan.unchanged;
         for step in plan.steps {
             let id = format!("id-{}", step.name);
-            match step.asked {
+            match step.request {
                 StepRequest::Service(mut spec, current) => {
                     self.state.resolve_names_to_ids(&mut spec);
                     let spec = Comparison::new(current.as_ref().map_or(&*spec, |it| &it.spec), &spec).unwrap().after;
@@ -174,7 +175,8 @@ fn after_a_rollback_the_plan_of_every_fixture_is_empty() {
         let minimal = &minimal_version(full);
         // The model keeps only the current content, so it cannot restore versions.
         let mut next = next.clone();
-        next.blobs.retain(|(kind, spec)| !full.blobs.iter().any(|it| it.0 == *kind && it.1.name == spec.name));
+        next.secrets_and_configs
+            .retain(|(kind, spec)| !full.secrets_and_configs.iter().any(|it| it.0 == *kind && it.1.name == spec.name));
         for (a, b) in [(full, minimal), (minimal, full), (full, &next)] {
             for has_history in [true, false] {
                 let mut model = Model::default();
@@ -221,7 +223,7 @@ fn a_document_does_not_depend_on_the_values_of_secrets() {
 }
 
 #[test]
-fn a_secret_returns_only_on_request_and_only_if_its_version_is_kept() {
+fn stack_rollback_restores_secret_only_on_request_and_if_still_stored() {
     let mut model = Model::default();
     model.deploy(&with_files("first", "one"), false);
     model.deploy(&with_files("second", "two"), false);
@@ -287,8 +289,8 @@ fn a_rollback_does_not_skip_a_job_that_never_completed() {
     model.history[0].set_state(ReleaseState::Failed);
     model.history[0].services[0].set_stage(ReleaseStage::Failed);
     assert!(model.plan_rollback(1, false).unwrap_err().to_string().contains("--run-jobs"));
-    let ((release, desired), how) = (model.release(1), RollBackStack { run_jobs: true, ..Default::default() });
-    prepare_rollback(&release, desired, &model.history, &model.state, how).unwrap();
+    let ((release, desired), options) = (model.release(1), RollBackStack { run_jobs: true, ..Default::default() });
+    prepare_rollback(&release, desired, &model.history, &model.state, options).unwrap();
     model.history[0].services[0].set_stage(ReleaseStage::Done);
     model.plan_rollback(1, false).unwrap();
 }

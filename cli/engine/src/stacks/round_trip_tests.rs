@@ -104,7 +104,7 @@ fn a_bundle_gives_the_same_stack_as_its_files() {
         let remote = serde_json::from_slice::<skep_compose::Bundle>(&sent).unwrap().unpack().unwrap();
         let (a, b) = (desired(&local.project), desired(&remote.project));
         assert_eq!(format!("{a:?}"), format!("{b:?}"));
-        assert_eq!(a.map(|it| it.blobs).ok(), b.map(|it| it.blobs).ok());
+        assert_eq!(a.map(|it| it.secrets_and_configs).ok(), b.map(|it| it.secrets_and_configs).ok());
         assert_eq!((&local.warnings, &local.project.usual_name), (&remote.warnings, &remote.project.usual_name));
     }
 }

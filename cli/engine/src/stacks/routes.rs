@@ -130,7 +130,7 @@ mod tests {
         let routes = ["a:80,basic-auth=users,tls=secret:cert", "{host: b, target: 80, basic-auth: other}"];
         let stack = build_desired_stack(&with_routes(&routes)).unwrap();
         assert_eq!(Vec::from_iter(route_secrets(&stack.services[0])), ["app_users", "other", "wildcard"]);
-        assert_eq!(stack.blobs[0].1.name.as_deref(), Some("app_users"));
+        assert_eq!(stack.secrets_and_configs[0].1.name.as_deref(), Some("app_users"));
         assert_eq!(stack.external_blobs, [(BlobKind::Secret, "wildcard".to_owned())]);
     }
 

@@ -137,8 +137,8 @@ pub(super) fn to_service_spec(
         after: Some(after.collect()),
         ..ServiceSpec::default()
     };
-    for words in drop_ignored_settings(&mut spec) {
-        warnings.push(project.warning(&["services", key, "deploy"], words));
+    for message in drop_ignored_settings(&mut spec) {
+        warnings.push(project.warning(&["services", key, "deploy"], message));
     }
     Ok(spec)
 }
@@ -153,7 +153,7 @@ fn warn_keys_overridden_by_deploy(project: &Project, key: &str, service: &Servic
     let Some(deploy) = &service.deploy else { return };
     let is_global = deploy.mode.as_ref().is_some_and(|mode| mode.starts_with("global"));
     let for_each_node = "it is left out: each node has one task of a global service";
-    for (path, counts_not, words) in [
+    for (path, is_ignored, message) in [
         (&["scale"][..], is_global && service.scale.is_some(), for_each_node),
         (&["deploy", "replicas"], is_global && deploy.replicas.is_some(), for_each_node),
         (
@@ -162,38 +162,38 @@ fn warn_keys_overridden_by_deploy(project: &Project, key: &str, service: &Servic
             "not in a swarm: this key is ignored, since deploy.restart_policy overrides it",
         ),
     ] {
-        warnings.extend(counts_not.then(|| project.warning(&[&["services", key], path].concat(), words)));
+        warnings.extend(is_ignored.then(|| project.warning(&[&["services", key], path].concat(), message)));
     }
 }
 
 fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warnings: &mut Vec<Warning>) -> Result<()> {
-    let is_said = |field: &str| project.place(&["services", key, field]).is_some();
-    if let Some((field, words)) = REJECTED_KEYS.iter().find(|(field, _)| is_said(field)) {
-        return Err(invalid_project_error(project.key_error(&["services", key, field], words)));
+    let has_key = |field: &str| project.place(&["services", key, field]).is_some();
+    if let Some((field, message)) = REJECTED_KEYS.iter().find(|(field, _)| has_key(field)) {
+        return Err(invalid_project_error(project.key_error(&["services", key, field], message)));
     }
-    for (field, words) in IGNORED_KEYS.iter().filter(|(field, _)| is_said(field)) {
-        warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {words}")));
+    for (field, message) in IGNORED_KEYS.iter().filter(|(field, _)| has_key(field)) {
+        warnings.push(project.warning(&["services", key, field], format!("not in a swarm: {message}")));
     }
     let restart = service.restart.as_deref().unwrap_or_default();
     let policy =
         restart.split_once(':').filter(|(_, count)| count.parse::<u64>().is_ok()).map_or(restart, |(policy, _)| policy);
     if !["", "no", "false", "always", "unless-stopped", "on-failure"].contains(&policy) {
-        let words = format!("{restart:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
-        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], words)));
+        let message = format!("{restart:?} is not one of no, always, unless-stopped, on-failure[:COUNT]");
+        return Err(invalid_project_error(project.key_error(&["services", key, "restart"], message)));
     }
     shared::validate_common_keys(project, key, service, warnings)?;
     warn_keys_overridden_by_deploy(project, key, service, warnings);
     names::warn_unresolvable_links(project, key, service, warnings);
     devices::warn_unsupported_device_options(project, key, service, warnings);
-    // Each deploy asks the registries, which is as often as any other policy wants.
-    let words = match ImagePolicy::of(service) {
+    // Each deploy queries the registries, which satisfies all other pull policies.
+    let message = match ImagePolicy::of(service) {
         Ok(Some(ImagePolicy::Missing)) => Some("each deploy asks for a newer image, but for `--resolve-image changed`"),
         Ok(Some(ImagePolicy::Never | ImagePolicy::Build)) => Some("nodes pull the images that they do not have"),
         _ => None,
     };
-    let words =
-        words.map(|words| project.warning(&["services", key, "pull_policy"], format!("not in a swarm: {words}")));
-    warnings.extend(words);
+    let message =
+        message.map(|message| project.warning(&["services", key, "pull_policy"], format!("not in a swarm: {message}")));
+    warnings.extend(message);
     for (other, _) in service.depends_on.iter().filter(|(_, dependency)| dependency.restart) {
         let path = ["services", key, "depends_on", other, "restart"];
         if project.place(&path).is_some() {
@@ -204,11 +204,13 @@ fn check_unsupported_keys(project: &Project, key: &str, service: &Service, warni
             ));
         }
     }
-    for (network, asked) in service.networks.iter().filter_map(|(name, asked)| Some((name, asked.as_ref()?))) {
-        let orders = [("gw_priority", asked.gw_priority.is_some()), ("priority", asked.priority.is_some())];
-        for (field, _) in orders.into_iter().filter(|(_, is_asked)| *is_asked) {
-            let words = "not in a swarm: this key is ignored; the swarm decides the order of a task's networks";
-            warnings.push(project.warning(&["services", key, "networks", network, field], words));
+    for (network, attachment) in
+        service.networks.iter().filter_map(|(name, attachment)| Some((name, attachment.as_ref()?)))
+    {
+        let orders = [("gw_priority", attachment.gw_priority.is_some()), ("priority", attachment.priority.is_some())];
+        for (field, _) in orders.into_iter().filter(|(_, is_set)| *is_set) {
+            let message = "not in a swarm: this key is ignored; the swarm decides the order of a task's networks";
+            warnings.push(project.warning(&["services", key, "networks", network, field], message));
         }
     }
     if service.image.is_some() && service.build.is_some() {
@@ -231,8 +233,8 @@ fn to_container_spec(
 ) -> Result<ContainerSpec> {
     let of_service = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
-            let words = "tasks may be on different nodes, and share nothing with others";
-            Err(invalid_project_error(project.key_error(&["services", key, field], words)))
+            let message = "tasks may be on different nodes, and share nothing with others";
+            Err(invalid_project_error(project.key_error(&["services", key, field], message)))
         }
         mode => Ok(Some(mode.unwrap_or_default().to_owned())),
     };
@@ -324,16 +326,16 @@ fn parse_tmpfs(project: &Project, key: &str, text: &str, warnings: &mut Vec<Warn
             _ => None,
         };
         if read.is_none() {
-            let words = format!(
+            let message = format!(
                 "{target} is not mounted: a service's tmpfs takes only size and mode. Remove the option {option:?}"
             );
-            warnings.push(project.warning(&["services", key, "tmpfs"], words));
+            warnings.push(project.warning(&["services", key, "tmpfs"], message));
             return None;
         }
     }
     let (kind, target) = ("tmpfs".to_owned(), target.to_owned());
-    let asked = model::Mount { r#type: kind, target, tmpfs: Some(memory), ..model::Mount::default() };
-    Some(to_docker_mount(project, &asked, (NAMESPACE, project.name.as_str())))
+    let mount = model::Mount { r#type: kind, target, tmpfs: Some(memory), ..model::Mount::default() };
+    Some(to_docker_mount(project, &mount, (NAMESPACE, project.name.as_str())))
 }
 
 /// Fills in all fields as `inspect` will report them, so that changes can be detected.
@@ -373,9 +375,9 @@ fn condition_name(condition: Condition) -> &'static str {
 /// The service's mode and task count. A service with a schedule, or whose completion others await, is a job by default.
 fn to_service_mode(project: &Project, key: &str, service: &Service, is_awaited: bool) -> Result<Mode> {
     let count = desired_replica_count(service);
-    let asked = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
-    let usual = if is_awaited || service.extensions.cron.is_some() { "replicated-job" } else { "replicated" };
-    match asked.unwrap_or(usual) {
+    let requested = service.deploy.as_ref().and_then(|deploy| deploy.mode.as_deref());
+    let default_mode = if is_awaited || service.extensions.cron.is_some() { "replicated-job" } else { "replicated" };
+    match requested.unwrap_or(default_mode) {
         "replicated" => Ok(Mode { replicated: Some(Replicated { replicas: Some(count) }), ..Mode::default() }),
         "replicated-job" => {
             let job = ReplicatedJob { max_concurrent: Some(count), total_completions: Some(count) };
@@ -384,8 +386,8 @@ fn to_service_mode(project: &Project, key: &str, service: &Service, is_awaited: 
         "global" => Ok(Mode { global: Some(Empty {}), ..Mode::default() }),
         "global-job" => Ok(Mode { global_job: Some(Empty {}), ..Mode::default() }),
         other => {
-            let words = format!("unknown mode {other:?}: use replicated, global, replicated-job or global-job");
-            Err(invalid_project_error(project.key_error(&["services", key, "deploy", "mode"], words)))
+            let message = format!("unknown mode {other:?}: use replicated, global, replicated-job or global-job");
+            Err(invalid_project_error(project.key_error(&["services", key, "deploy", "mode"], message)))
         }
     }
 }
@@ -413,18 +415,18 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
             generic_resources: Some(units).filter(|units| !units.is_empty()),
             ..Amounts::default()
         }),
-        // Here it is the swap alone.
+        // Unlike `memswap_limit`, this counts only swap.
         swap_bytes: service.memswap_limit.zip(limits.memory).map(|(both, memory)| (both.0 - memory.0).max(-1)),
-        // What is left out would stay as it is.
+        // Send -1 explicitly: an omitted value would stay unchanged.
         memory_swappiness: Some(service.mem_swappiness.unwrap_or(-1)),
     }
 }
 
 /// The restart policy from `deploy`, or else from the single-host `restart` key.
 fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
-    if let Some(asked) = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
+    if let Some(policy) = service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
         return Some(RestartPolicy {
-            condition: asked.condition.as_deref().map(|it| {
+            condition: policy.condition.as_deref().map(|it| {
                 match it {
                     "no" => "none",
                     "always" | "unless-stopped" => "any",
@@ -432,15 +434,15 @@ fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
                 }
                 .to_owned()
             }),
-            delay: asked.delay.map(|time| time.0),
-            max_attempts: asked.max_attempts,
-            window: asked.window.map(|time| time.0),
+            delay: policy.delay.map(|time| time.0),
+            max_attempts: policy.max_attempts,
+            window: policy.window.map(|time| time.0),
             max_delay: None,
         });
     }
-    let word = service.restart.as_deref()?;
-    let (word, count) = word.split_once(':').unwrap_or((word, ""));
-    let condition = match word {
+    let policy_name = service.restart.as_deref()?;
+    let (policy_name, count) = policy_name.split_once(':').unwrap_or((policy_name, ""));
+    let condition = match policy_name {
         "always" | "unless-stopped" => "any",
         "on-failure" => "on-failure",
         _ => "none",
@@ -454,8 +456,8 @@ fn to_restart_policy(service: &Service) -> Option<RestartPolicy> {
 
 /// A service's `platform` becomes a constraint: the image's own platform comes from the registry and changes with the
 /// image.
-fn to_placement(project: &Project, key: &str, service: &Service, asked: &model::Placement) -> Result<Placement> {
-    let mut constraints = asked.constraints.clone();
+fn to_placement(project: &Project, key: &str, service: &Service, placement: &model::Placement) -> Result<Placement> {
+    let mut constraints = placement.constraints.clone();
     if let Some(text) = service.platform.as_deref().filter(|text| !text.is_empty()) {
         let platform = text.parse::<Platform>();
         let platform = platform
@@ -469,20 +471,20 @@ fn to_placement(project: &Project, key: &str, service: &Service, asked: &model::
     };
     Ok(Placement {
         constraints: Some(constraints),
-        preferences: Some(asked.preferences.iter().map(spread).collect()),
-        max_replicas: asked.max_replicas_per_node,
+        preferences: Some(placement.preferences.iter().map(spread).collect()),
+        max_replicas: placement.max_replicas_per_node,
         platforms: None,
     })
 }
 
-fn to_update_config(asked: &Update) -> Result<UpdateConfig> {
+fn to_update_config(update: &Update) -> Result<UpdateConfig> {
     Ok(UpdateConfig {
-        parallelism: asked.parallelism,
-        delay: asked.delay.map(|time| time.0),
-        failure_action: asked.failure_action.clone(),
-        monitor: asked.monitor.map(|time| time.0),
-        max_failure_ratio: asked.max_failure_ratio.map(Ratio::try_from).transpose()?,
-        order: asked.order.clone(),
+        parallelism: update.parallelism,
+        delay: update.delay.map(|time| time.0),
+        failure_action: update.failure_action.clone(),
+        monitor: update.monitor.map(|time| time.0),
+        max_failure_ratio: update.max_failure_ratio.map(Ratio::try_from).transpose()?,
+        order: update.order.clone(),
         ..UpdateConfig::default()
     })
 }
@@ -495,38 +497,40 @@ fn to_network_attachments(
 ) -> Result<Vec<NetworkAttachmentConfig>> {
     if let Some(mode) = &service.network_mode {
         if !PREDEFINED_NETWORKS.contains(&mode.as_str()) {
-            let words = "tasks may be on different nodes: use networks";
-            return Err(invalid_project_error(project.key_error(&["services", key, "network_mode"], words)));
+            let message = "tasks may be on different nodes: use networks";
+            return Err(invalid_project_error(project.key_error(&["services", key, "network_mode"], message)));
         }
         return Ok(vec![NetworkAttachmentConfig { target: Some(mode.clone()), ..NetworkAttachmentConfig::default() }]);
     }
     let mut attached = Vec::new();
     for (other, attachment) in &service.networks {
-        let asked = attachment.clone().unwrap_or_default();
+        let requested = attachment.clone().unwrap_or_default();
         let fixed = [
-            ("ipv6_address", asked.ipv6_address.is_some()),
-            ("mac_address", asked.mac_address.is_some()),
-            ("link_local_ips", !asked.link_local_ips.is_empty()),
-            ("interface_name", asked.interface_name.is_some()),
+            ("ipv6_address", requested.ipv6_address.is_some()),
+            ("mac_address", requested.mac_address.is_some()),
+            ("link_local_ips", !requested.link_local_ips.is_empty()),
+            ("interface_name", requested.interface_name.is_some()),
         ];
-        if let Some((field, _)) = fixed.iter().find(|(_, is_asked)| *is_asked) {
-            let words =
+        if let Some((field, _)) = fixed.iter().find(|(_, is_set)| *is_set) {
+            let message =
                 "tasks get their addresses from the swarm: reach the service by its name, or by an ipv4_address";
-            return Err(invalid_project_error(project.key_error(&["services", key, "networks", other, field], words)));
+            return Err(invalid_project_error(
+                project.key_error(&["services", key, "networks", other, field], message),
+            ));
         }
         let Some(network) = project.networks.get(other) else { continue };
-        let is_own = !PREDEFINED_NETWORKS.contains(&network.name.as_str());
+        let is_user_defined = !PREDEFINED_NETWORKS.contains(&network.name.as_str());
         attached.push(NetworkAttachmentConfig {
             target: Some(network.name.clone()),
-            aliases: is_own.then(|| {
+            aliases: is_user_defined.then(|| {
                 if is_linked {
                     names::service_aliases_on_network(project, key, other)
                 } else {
                     names::aliases_without_links(key, service, other)
                 }
             }),
-            driver_opts: Some(asked.driver_opts).filter(|options| !options.is_empty()),
-            virtual_address: Some(asked.ipv4_address.unwrap_or_default()),
+            driver_opts: Some(requested.driver_opts).filter(|options| !options.is_empty()),
+            virtual_address: Some(requested.ipv4_address.unwrap_or_default()),
         });
     }
     Ok(attached)
@@ -552,13 +556,13 @@ fn to_published_ports(
         };
         let (first, last) = skep_common::port::parse_range(text).ok_or_else(invalid)?;
         for new in (first..=last).map(|number| to_port_config(port, Some(number.into()))) {
-            let place =
+            let binding =
                 |it: &PortConfig| (it.published_port, it.protocol.clone().unwrap_or("tcp".into()), it.host_ip.clone());
             let is_override = project.files.len() > 1 && first > 0;
             match ports
                 .iter_mut()
                 .filter(|_| is_override)
-                .find(|old| old.published_port == new.published_port && place(old) == place(&new))
+                .find(|old| old.published_port == new.published_port && binding(old) == binding(&new))
             {
                 Some(old) => {
                     warnings
@@ -592,7 +596,7 @@ mod tests {
     use super::*;
     use crate::compose::fixture::project;
 
-    fn asked(keys: &str) -> Result<(Value, Vec<String>)> {
+    fn spec_and_warnings(keys: &str) -> Result<(Value, Vec<String>)> {
         let project = project(&format!("services:\n  web:\n    image: nginx\n    {}\n", keys.replace('\n', "\n    ")));
         let mut warnings = Vec::new();
         let spec =
@@ -601,12 +605,12 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_called_and_labelled_as_dockers() {
+    fn stack_service_name_and_labels_match_docker() {
         let (spec, warnings) =
-            asked("labels: {a: b}\ndeploy: {labels: {c: d}, replicas: 2}\nports: [\"8080:80\"]").unwrap();
+            spec_and_warnings("labels: {a: b}\ndeploy: {labels: {c: d}, replicas: 2}\nports: [\"8080:80\"]").unwrap();
         assert_eq!(spec["Name"], "app_web");
-        let own = json!({"c": "d", "com.docker.stack.image": "nginx", "com.docker.stack.namespace": "app"});
-        assert_eq!(spec["Labels"], own);
+        let labels = json!({"c": "d", "com.docker.stack.image": "nginx", "com.docker.stack.namespace": "app"});
+        assert_eq!(spec["Labels"], labels);
         let container = &spec["TaskTemplate"]["ContainerSpec"];
         assert_eq!(container["Labels"], json!({"a": "b", "com.docker.stack.namespace": "app"}));
         assert_eq!(spec["Mode"], json!({"Replicated": {"Replicas": 2}}));
@@ -617,10 +621,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_service_says_reaches_its_tasks() {
+    fn compose_service_settings_reach_task_template() {
         let keys = "init: true\ncap_add: [NET_ADMIN]\nsysctls: {net.core.somaxconn: 5}\nulimits: {nofile: 5}\n\
                     devices: [\"/dev/fuse:/dev/f:r\"]\nscale: 3\nmem_limit: 64m";
-        let (spec, warnings) = asked(keys).unwrap();
+        let (spec, warnings) = spec_and_warnings(keys).unwrap();
         let container = &spec["TaskTemplate"]["ContainerSpec"];
         let lists = [&container["CapabilityAdd"], &container["Ulimits"]];
         assert_eq!(lists, [&json!(["CAP_NET_ADMIN"]), &json!([{"Name": "nofile", "Soft": 5, "Hard": 5}])]);
@@ -631,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_key_overrules_is_named() {
+    fn overridden_stack_service_keys_produce_warnings() {
         for (keys, expected) in [
             ("scale: 2\ndeploy: {replicas: 3}", "services.web.deploy.replicas: ignored: scale has"),
             ("mem_limit: 1g\ndeploy: {resources: {limits: {memory: 2g}}}", "services.web.mem_limit: ignored"),
@@ -639,14 +643,14 @@ mod tests {
             ("deploy: {mode: global, replicas: 3}", "services.web.deploy.replicas: it is left out: each node"),
             ("restart: always\ndeploy: {restart_policy: {condition: none}}", "services.web.restart: not in a swarm"),
         ] {
-            let (_, warnings) = asked(keys).unwrap();
+            let (_, warnings) = spec_and_warnings(keys).unwrap();
             assert!(matches!(&warnings[..], [only] if only.to_string().contains(expected)), "{keys}: {warnings:?}");
         }
-        assert!(asked("scale: 2\ndeploy: {replicas: 2}").unwrap().1.is_empty());
+        assert!(spec_and_warnings("scale: 2\ndeploy: {replicas: 2}").unwrap().1.is_empty());
     }
 
     #[test]
-    fn what_a_swarm_does_not_have_is_named_with_its_line() {
+    fn compose_keys_unsupported_in_swarm_are_reported_with_line() {
         for (keys, expected) in [
             ("volumes_from: [\"container:x\"]", "services.web.volumes_from: tasks may be on different nodes"),
             ("network_mode: \"container:x\"", "services.web.network_mode: tasks may be on different nodes"),
@@ -656,26 +660,26 @@ mod tests {
             ("use_api_socket: true", "services.web.use_api_socket: mount /var/run/docker.sock"),
             ("provider: {type: model}", "services.web.provider: a service must run containers"),
         ] {
-            let error = asked(keys).map(drop).unwrap_err().to_string();
+            let error = spec_and_warnings(keys).map(drop).unwrap_err().to_string();
             assert!(error.starts_with("/p/compose.yaml:4: ") && error.contains(expected), "{error}");
         }
-        let (_, warnings) = asked("container_name: mine\nbuild: .").unwrap();
-        let words =
+        let (_, warnings) = spec_and_warnings("container_name: mine\nbuild: .").unwrap();
+        let message =
             "/p/compose.yaml:4: services.web.container_name: not in a swarm: tasks are called after their service";
-        assert!(warnings.len() == 2 && warnings[0].starts_with(words), "{warnings:?}");
-        assert!(asked("pull_policy: daily").unwrap().1.is_empty(), "each deploy asks");
+        assert!(warnings.len() == 2 && warnings[0].starts_with(message), "{warnings:?}");
+        assert!(spec_and_warnings("pull_policy: daily").unwrap().1.is_empty(), "each deploy asks");
         let keys = "pull_policy: never\nnetworks: {default: {gw_priority: 1, priority: 2}}\nvolumes: [\"/a:/a:z\"]";
-        let (_, warnings) = asked(keys).unwrap();
-        let places = ["4: services.web.pull_policy", "5: services.web.networks.default.gw_priority"];
-        let more = ["5: services.web.networks.default.priority"];
+        let (_, warnings) = spec_and_warnings(keys).unwrap();
+        let positions = ["4: services.web.pull_policy", "5: services.web.networks.default.gw_priority"];
+        let extra_positions = ["5: services.web.networks.default.priority"];
         assert_eq!(warnings.len(), 3, "`z` is honoured, and needs no warning: {warnings:?}");
-        for (words, place) in warnings.iter().zip(places.into_iter().chain(more)) {
-            assert!(words.starts_with(&format!("/p/compose.yaml:{place}: ")), "{words}");
+        for (message, position) in warnings.iter().zip(positions.into_iter().chain(extra_positions)) {
+            assert!(message.starts_with(&format!("/p/compose.yaml:{position}: ")), "{message}");
         }
     }
 
     #[test]
-    fn what_only_one_machine_does_is_named() {
+    fn stack_warns_about_expose_and_depends_on_restart() {
         let text = "services:\n  web:\n    image: a\n    expose: [80]\n    depends_on:\n      db: {restart: true}\n  db: {image: b}\n";
         let (project, mut warnings) = (project(text), Vec::new());
         to_service_spec(&project, &References::collect(&project), "web", &project.services["web"], &mut warnings)
@@ -686,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_to_complete_is_a_job() {
+    fn stack_dependency_awaited_to_complete_becomes_job() {
         let text = "services:\n  web:\n    image: a\n    depends_on: {init: {condition: service_completed_successfully}}\n  init: {image: b}\n";
         let project = project(text);
         let spec = |key: &str| {
@@ -699,10 +703,10 @@ mod tests {
     }
 
     #[test]
-    fn hooks_come_along() {
+    fn compose_lifecycle_hooks_reach_service_spec() {
         let keys = "post_start: [{command: a 'b c', environment: {D: e}, privileged: true}]\n\
                     pre_stop: [{command: [f], user: g, working_dir: /h}]";
-        let (spec, warnings) = asked(keys).unwrap();
+        let (spec, warnings) = spec_and_warnings(keys).unwrap();
         let container = &spec["TaskTemplate"]["ContainerSpec"];
         assert_eq!(container["PostStart"], json!([{"Cmd": ["a", "b c"], "Env": ["D=e"], "Privileged": true}]));
         assert_eq!(container["PreStop"], json!([{"Cmd": ["f"], "User": "g", "WorkingDir": "/h"}]));
@@ -710,36 +714,37 @@ mod tests {
     }
 
     #[test]
-    fn a_user_namespace_comes_along() {
-        let (spec, warnings) = asked("userns_mode: host").unwrap();
+    fn compose_userns_mode_reaches_service_spec() {
+        let (spec, warnings) = spec_and_warnings("userns_mode: host").unwrap();
         assert_eq!((&spec["TaskTemplate"]["ContainerSpec"]["UsernsMode"], warnings.len()), (&json!("host"), 0));
     }
 
     #[test]
-    fn a_platform_says_which_nodes_will_do() {
-        let (spec, warnings) = asked("platform: linux/x86_64\ndeploy: {placement: {constraints: [a==b]}}").unwrap();
+    fn compose_platform_becomes_placement_constraints() {
+        let (spec, warnings) =
+            spec_and_warnings("platform: linux/x86_64\ndeploy: {placement: {constraints: [a==b]}}").unwrap();
         let constraints = json!(["a==b", "node.platform.os==linux", "node.platform.arch==amd64"]);
         assert_eq!((&spec["TaskTemplate"]["Placement"]["Constraints"], warnings.len()), (&constraints, 0));
     }
 
     #[test]
-    fn hints_are_handed_on_or_named() {
+    fn stack_passes_mount_consistency_and_warns_about_app_protocol() {
         let keys = "volumes: [{type: bind, source: /a, target: /b, consistency: cached}]\nports: [{target: 80, app_protocol: http}]";
-        let (spec, warnings) = asked(keys).unwrap();
+        let (spec, warnings) = spec_and_warnings(keys).unwrap();
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Consistency"], "cached");
-        let words = "/p/compose.yaml:5: services.web.ports: the app_protocol of 80 is ignored";
-        assert!(warnings.len() == 1 && warnings[0].starts_with(words), "{warnings:?}");
+        let expected = "/p/compose.yaml:5: services.web.ports: the app_protocol of 80 is ignored";
+        assert!(warnings.len() == 1 && warnings[0].starts_with(expected), "{warnings:?}");
     }
 
     #[test]
-    fn a_tmpfs_may_be_said_to_be_what_it_is() {
-        let (spec, _) = asked("tmpfs: \"/run:rw,noexec,nosuid,nodev,size=1m\"").unwrap();
+    fn stack_tmpfs_accepts_default_mount_options() {
+        let (spec, _) = spec_and_warnings("tmpfs: \"/run:rw,noexec,nosuid,nodev,size=1m\"").unwrap();
         let mount = &spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0];
         assert_eq!((&mount["Target"], &mount["TmpfsOptions"]), (&json!("/run"), &json!({"SizeBytes": 1 << 20})));
     }
 
     #[test]
-    fn what_is_only_built_is_called_as_compose_calls_it() {
+    fn build_only_stack_service_uses_compose_image_name() {
         let text = "services:\n  web:\n    build: .\n    container_name: site\n";
         for (text, expected) in [(text.to_owned(), "p-web"), (format!("name: shop\n{text}"), "shop-web")] {
             let (project, mut warnings) = (project(&text), Vec::new());
@@ -759,18 +764,19 @@ mod tests {
     }
 
     #[test]
-    fn what_places_no_task_is_left_out() {
+    fn ineffective_placement_settings_are_dropped_with_warning() {
         let keys = "deploy: {placement: {preferences: [{spread: node.role}, {spread: node.labels.zone}]}}";
-        let (spec, warnings) = asked(keys).unwrap();
+        let (spec, warnings) = spec_and_warnings(keys).unwrap();
         let zone = json!([{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]);
         assert_eq!((&spec["TaskTemplate"]["Placement"]["Preferences"], warnings.len()), (&zone, 1));
-        let (spec, warnings) = asked("deploy: {mode: global, placement: {max_replicas_per_node: 1}}").unwrap();
+        let (spec, warnings) =
+            spec_and_warnings("deploy: {mode: global, placement: {max_replicas_per_node: 1}}").unwrap();
         assert_eq!((&spec["TaskTemplate"]["Placement"]["MaxReplicas"], warnings.len()), (&Value::Null, 1));
     }
 
     #[test]
-    fn a_rollback_is_not_rolled_back() {
-        let (spec, warnings) = asked("deploy: {rollback_config: {failure_action: rollback}}").unwrap();
+    fn rollback_config_failure_action_rollback_becomes_pause() {
+        let (spec, warnings) = spec_and_warnings("deploy: {rollback_config: {failure_action: rollback}}").unwrap();
         assert_eq!((&spec["RollbackConfig"]["FailureAction"], warnings.len()), (&json!("pause"), 1));
     }
 }

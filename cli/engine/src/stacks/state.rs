@@ -39,8 +39,8 @@ impl State {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::BadArgument`] for a network of this machine.
-    pub(super) fn require_external_objects_exist(&self, wanted: &DesiredStack) -> Result<()> {
-        for name in &wanted.external_networks {
+    pub(super) fn require_external_objects_exist(&self, desired: &DesiredStack) -> Result<()> {
+        for name in &desired.external_networks {
             match self.networks.get(name) {
                 Some(network) if network.scope == "swarm" => {}
                 Some(network) => {
@@ -57,7 +57,7 @@ impl State {
                 }
             }
         }
-        match wanted.external_blobs.iter().find(|(kind, name)| !self.secrets_or_configs(*kind).contains_key(name)) {
+        match desired.external_blobs.iter().find(|(kind, name)| !self.secrets_or_configs(*kind).contains_key(name)) {
             Some((kind, name)) => Err(Error::not_found(format!(
                 "{kind} {name:?} is declared as external, but could not be found: make it by `skep {kind} create`"
             ))),
@@ -87,10 +87,11 @@ impl State {
             .chain(stack_keys::listed_keys(spec.labels.as_ref()))
             .any(|key| matches!(key, "affinity" | "anti_affinity"));
         let preferences = present.and_then(|it| it.spec.task_template.placement.as_ref()?.preferences.as_ref());
-        for liked in preferences.into_iter().flatten().filter(|it| keeps_affinities && it.affinity.is_some()) {
-            let own = spec.task_template.placement.get_or_insert_default().preferences.get_or_insert_default();
-            if !own.contains(liked) {
-                own.push(liked.clone());
+        for preference in preferences.into_iter().flatten().filter(|it| keeps_affinities && it.affinity.is_some()) {
+            let spec_preferences =
+                spec.task_template.placement.get_or_insert_default().preferences.get_or_insert_default();
+            if !spec_preferences.contains(preference) {
+                spec_preferences.push(preference.clone());
             }
         }
         let Some(container) = &mut spec.task_template.container_spec else { return };
@@ -108,13 +109,13 @@ impl State {
 }
 
 /// The current version of a secret or config, if the service uses a different one.
-fn pending_content_version(service: &Service, blob: &Blob) -> Option<u64> {
+fn pending_content_version(service: &Service, object: &Blob) -> Option<u64> {
     let container = service.spec.task_template.container_spec.as_ref()?;
     let files = container.secrets.iter().chain(&container.configs).flatten();
-    let own = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&blob.id));
+    let references = files.filter(|file| file.secret_id.as_ref().or(file.config_id.as_ref()) == Some(&object.id));
     // One that is updated in place has no version.
-    let mut versions = own.filter_map(|file| file.content_version);
-    blob.content_version.filter(|in_force| versions.any(|version| version != *in_force))
+    let mut versions = references.filter_map(|file| file.content_version);
+    object.content_version.filter(|in_force| versions.any(|version| version != *in_force))
 }
 
 impl Swarm {
@@ -128,18 +129,18 @@ impl Swarm {
         if let Some(error) = networks.missing {
             return Err(error);
         }
-        // Where a machine has a network of the same name, the swarm's is meant.
-        let (own, others): (Vec<Network>, Vec<Network>) =
+        // A swarm network takes precedence over a local network of the same name.
+        let (swarm_scoped, others): (Vec<Network>, Vec<Network>) =
             networks.networks.into_iter().partition(|network| network.scope == "swarm");
-        let blobs = async |kind| {
+        let list_by_name = async |kind| {
             let listed = self.list_blobs(kind, &ListBlobs::default()).await?;
-            Ok::<_, Error>(listed.into_iter().map(|blob| (blob.name().to_owned(), blob)).collect())
+            Ok::<_, Error>(listed.into_iter().map(|object| (object.name().to_owned(), object)).collect())
         };
         Ok(State {
             services: services.into_iter().map(|service| (service.name().to_owned(), service)).collect(),
-            networks: others.into_iter().chain(own).map(|network| (network.name.clone(), network)).collect(),
-            secrets: blobs(BlobKind::Secret).await?,
-            configs: blobs(BlobKind::Config).await?,
+            networks: others.into_iter().chain(swarm_scoped).map(|network| (network.name.clone(), network)).collect(),
+            secrets: list_by_name(BlobKind::Secret).await?,
+            configs: list_by_name(BlobKind::Config).await?,
         })
     }
 
@@ -150,25 +151,27 @@ impl Swarm {
     /// [`crate::ErrorKind::BadArgument`] for an invalid name.
     pub(super) async fn pin_stack_images(
         &self,
-        wanted: &mut DesiredStack,
+        desired: &mut DesiredStack,
         state: &State,
         resolve: ResolveImage,
         mut pinned: BTreeMap<String, PinnedImage>,
         registries: &PullOptions,
     ) -> Result<()> {
-        let kept = |spec: &ServiceSpec| {
+        // Each distinct image is resolved once. If a service's image name is unchanged and is not resolved, the service keeps its current
+        // pin.
+        let current_with_same_image = |spec: &ServiceSpec| {
             let present = &state.services.get(spec.name.as_deref().unwrap_or_default())?.spec;
             (unpinned_image_name(present) == unpinned_image_name(spec)).then_some(present)
         };
         let mut names: Vec<String> = Vec::new();
-        for spec in &wanted.services {
-            let is_asked = match resolve {
+        for spec in &desired.services {
+            let should_resolve = match resolve {
                 ResolveImage::Always => true,
-                ResolveImage::Changed => kept(spec).is_none(),
+                ResolveImage::Changed => current_with_same_image(spec).is_none(),
                 ResolveImage::Never => false,
             };
             let name = unpinned_image_name(spec).unwrap_or_default();
-            if is_asked && !pinned.contains_key(name) && !names.iter().any(|known| known == name) {
+            if should_resolve && !pinned.contains_key(name) && !names.iter().any(|queued| queued == name) {
                 names.push(name.to_owned());
             }
         }
@@ -176,13 +179,13 @@ impl Swarm {
         for (name, image) in names.iter().zip(found) {
             pinned.insert(name.clone(), image?);
         }
-        for spec in &mut wanted.services {
+        for spec in &mut desired.services {
             let image = pinned.get(unpinned_image_name(spec).unwrap_or_default());
-            match (image, kept(spec)) {
+            match (image, current_with_same_image(spec)) {
                 (Some(image), present) if present.is_none() || image.is_resolved() => {
                     set_image(spec, &image.name, &image.platforms);
                     let warning = image.warning.clone();
-                    wanted.warnings.extend(warning.filter(|words| !wanted.warnings.contains(words)));
+                    desired.warnings.extend(warning.filter(|message| !desired.warnings.contains(message)));
                 }
                 (image, Some(present)) => {
                     let warning = image.map(|_| {
@@ -190,7 +193,7 @@ impl Swarm {
                         let service = spec.name.as_deref().unwrap_or_default();
                         format!("image {name} could not be accessed on a registry: {service} keeps the one that it has")
                     });
-                    wanted.warnings.extend(warning);
+                    desired.warnings.extend(warning);
                     let container = present.task_template.container_spec.as_ref();
                     let name = container.and_then(|container| container.image.clone()).unwrap_or_default();
                     let placement = present.task_template.placement.clone().unwrap_or_default();
@@ -227,11 +230,11 @@ mod tests {
     use crate::stacks::desired::build_desired_stack;
 
     #[test]
-    fn what_is_external_has_to_be_there() {
+    fn external_stack_networks_and_secrets_must_exist() {
         let text = "services: {web: {image: a, networks: [back], secrets: [word]}}\nnetworks: {back: {external: true}}\n\
                     secrets: {word: {external: true}}\n";
-        let (wanted, mut state) = (build_desired_stack(&project(text)).unwrap(), State::default());
-        let refusal = |state: &State| state.require_external_objects_exist(&wanted).unwrap_err().to_string();
+        let (desired, mut state) = (build_desired_stack(&project(text)).unwrap(), State::default());
+        let refusal = |state: &State| state.require_external_objects_exist(&desired).unwrap_err().to_string();
         assert!(refusal(&state).contains("network \"back\" is declared as external, but could not be found"));
         let mut network = Network { scope: "local".to_owned(), ..Network::default() };
         state.networks.insert("back".to_owned(), network.clone());

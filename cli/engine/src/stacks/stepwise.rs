@@ -21,16 +21,16 @@ use crate::services::image::Pinning;
 use crate::services::{UPDATE_ATTEMPTS_MAX, ValidatedSpec};
 
 impl Swarm {
-    /// Applies a plan, calling `tell` before each step. Changes that others made after planning are not overwritten.
+    /// Applies a plan, calling `report` before each step. Changes that others made after planning are not overwritten.
     ///
     /// # Errors
     /// Any swarm error: completed steps remain, and a repeated deploy resumes from there.
     pub(super) async fn deploy_stepwise(
         &self,
         plan: Plan,
-        how: DeployStack,
+        options: DeployStack,
         registries: &PullOptions,
-        tell: &mut dyn FnMut(StepNotice),
+        report: &mut dyn FnMut(StepNotice),
     ) -> Result<Deployed> {
         let mut releases = early_releases(&plan);
         let stack = plan.stack;
@@ -38,34 +38,34 @@ impl Swarm {
             plan.steps.into_iter().partition(|step| step.kind != Kind::Service);
         let mut deployed = Deployed { unchanged: plan.unchanged.clone(), ..Deployed::default() };
         for step in before {
-            let changed = self.apply_resource_step(&step, &services, tell).await;
+            let changed = self.apply_resource_step(&step, &services, report).await;
             deployed.services.extend(changed.map_err(|error| add_step_context_to_error(error, &step))?);
         }
-        if services.is_empty() && !how.with_registry_auth {
+        if services.is_empty() && !options.with_registry_auth {
             return Ok(deployed);
         }
         // With the ids of what was just made.
         let state = self.fetch_stack_state(&stack).await?;
-        let pinning = Pinning { as_named: true, with_auth: how.with_registry_auth, ..Pinning::default() };
+        let pinning = Pinning { as_named: true, with_auth: options.with_registry_auth, ..Pinning::default() };
         let mut released = BTreeMap::new();
         for mut step in services {
             for release in releases.remove(&step.name).unwrap_or_default() {
-                tell(StepNotice::new("Moving routes from", Kind::Service, release.service.name()));
+                report(StepNotice::new("Moving routes from", Kind::Service, release.service.name()));
                 let done = self.release_routes(&release.service.id, &release.routes).await;
                 done.map_err(|error| add_step_context_to_error(error, &step))?;
                 released.insert(release.service.id, release.service.spec);
             }
-            if let StepRequest::Service(_, Some(planned)) = &mut step.asked
+            if let StepRequest::Service(_, Some(planned)) = &mut step.request
                 && let Some(spec) = released.remove(&planned.id)
             {
                 planned.spec = spec;
             }
-            let made = self.apply_service_step(&step, &state, registries, pinning, tell).await;
-            let (id, warnings) = made.map_err(|error| add_step_context_to_error(error, &step))?;
+            let applied = self.apply_service_step(&step, &state, registries, pinning, report).await;
+            let (id, warnings) = applied.map_err(|error| add_step_context_to_error(error, &step))?;
             deployed.warnings.extend(warnings);
             deployed.services.extend(id.filter(|id| !deployed.services.contains(id)));
         }
-        if how.with_registry_auth {
+        if options.with_registry_auth {
             for name in &plan.unchanged {
                 self.renew_credentials(name, registries).await?;
             }
@@ -80,12 +80,12 @@ impl Swarm {
         &self,
         step: &Step,
         later: &[Step],
-        tell: &mut dyn FnMut(StepNotice),
+        report: &mut dyn FnMut(StepNotice),
     ) -> Result<Vec<String>> {
-        match &step.asked {
+        match &step.request {
             StepRequest::Network(request) => {
-                tell(StepNotice::new("Creating", Kind::Network, &step.name));
-                // The managers wait a while each time for one with its addresses that is being removed.
+                report(StepNotice::new("Creating", Kind::Network, &step.name));
+                // On each attempt, the managers wait a while for an overlapping network that is being removed.
                 let deadline = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
                 while let Err(error) = self.engine().create_network(request).await {
                     if error.kind() != ErrorKind::InUse || Instant::now() > deadline {
@@ -94,7 +94,7 @@ impl Swarm {
                 }
             }
             StepRequest::Blob(kind, spec, None) => {
-                tell(StepNotice::new("Creating", step.kind, &step.name));
+                report(StepNotice::new("Creating", step.kind, &step.name));
                 self.create_blob(*kind, spec).await?;
             }
             StepRequest::Blob(kind, spec, Some(present)) => {
@@ -102,7 +102,7 @@ impl Swarm {
                 request.except_service_ids = updated_service_ids(later);
                 let version = NewVersion::from(self.client().update_blob(request).await?);
                 if step.action == Action::Update || Some(version.number) != present.content_version {
-                    tell(StepNotice::new("Updating", step.kind, &step.name));
+                    report(StepNotice::new("Updating", step.kind, &step.name));
                 }
                 return Ok(version.services);
             }
@@ -111,42 +111,43 @@ impl Swarm {
         Ok(Vec::new())
     }
 
-    /// Makes, changes or removes a service; returns its id, if its tasks are to be waited for.
+    /// Creates, updates or removes a service. Returns its ID if the caller should wait for its tasks.
     async fn apply_service_step(
         &self,
         step: &Step,
         state: &State,
         registries: &PullOptions,
         pinning: Pinning,
-        tell: &mut dyn FnMut(StepNotice),
+        report: &mut dyn FnMut(StepNotice),
     ) -> Result<(Option<String>, Vec<String>)> {
-        let (asked, planned) = match &step.asked {
-            StepRequest::Service(asked, planned) => (asked, planned),
+        let (desired, planned) = match &step.request {
+            StepRequest::Service(desired, planned) => (desired, planned),
             StepRequest::Removal(id) => {
-                tell(StepNotice::new("Removing", Kind::Service, &step.name));
+                report(StepNotice::new("Removing", Kind::Service, &step.name));
                 return match self.remove_service(id).await {
                     // Another client may have removed it meanwhile.
                     Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
                     _ => Ok((None, Vec::new())),
                 };
             }
-            // Its secret or config has replaced its tasks.
+            // The secret or config update has already replaced the service's tasks.
             StepRequest::Nothing | StepRequest::Network(_) | StepRequest::Blob(..) => return Ok((None, Vec::new())),
         };
-        let mut asked: ServiceSpec = (**asked).clone();
-        state.resolve_names_to_ids(&mut asked);
+        let mut desired: ServiceSpec = (**desired).clone();
+        state.resolve_names_to_ids(&mut desired);
         let Some(planned) = planned else {
-            tell(StepNotice::new("Creating", Kind::Service, &step.name));
-            let made = self.create_without_volume_warnings(ValidatedSpec::new(&asked)?, registries, pinning).await?;
-            return Ok((Some(made.id), made.warnings.unwrap_or_default()));
+            report(StepNotice::new("Creating", Kind::Service, &step.name));
+            let created =
+                self.create_without_volume_warnings(ValidatedSpec::new(&desired)?, registries, pinning).await?;
+            return Ok((Some(created.id), created.warnings.unwrap_or_default()));
         };
-        tell(StepNotice::new("Updating", Kind::Service, &step.name));
+        report(StepNotice::new("Updating", Kind::Service, &step.name));
         let mut attempt = 0;
         loop {
             attempt += 1;
             let service = self.find_service(&planned.id).await?;
             let version = expected_service_version(planned, Some(&to_docker_service(&service, None)));
-            let (spec, warnings) = self.prepare_replacement(&service, &asked, registries, pinning).await?;
+            let (spec, warnings) = self.prepare_replacement(&service, &desired, registries, pinning).await?;
             match self.submit_replacement(&service, version, spec).await {
                 // The managers write to a service after an earlier step has changed a route to it.
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
@@ -158,7 +159,7 @@ impl Swarm {
 
 /// The IDs of the services that these steps update.
 pub(super) fn updated_service_ids(steps: &[Step]) -> Vec<String> {
-    let id = |step: &Step| match &step.asked {
+    let id = |step: &Step| match &step.request {
         StepRequest::Service(_, Some(current)) => Some(current.id.clone()),
         _ => None,
     };
@@ -168,7 +169,7 @@ pub(super) fn updated_service_ids(steps: &[Step]) -> Vec<String> {
 /// The version to send with a service update. It is the planned one, so that the managers reject the update if others
 /// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
 pub(super) fn expected_service_version(planned: &Service, present: Option<&Service>) -> u64 {
-    let asked = |service: &Service| {
+    let comparable_spec = |service: &Service| {
         let mut spec = service.spec.clone();
         if let Some(container) = &mut spec.task_template.container_spec {
             let files = container.secrets.iter_mut().chain(&mut container.configs).flatten();
@@ -176,7 +177,7 @@ pub(super) fn expected_service_version(planned: &Service, present: Option<&Servi
         }
         spec
     };
-    present.filter(|present| asked(present) == asked(planned)).unwrap_or(planned).version.index
+    present.filter(|present| comparable_spec(present) == comparable_spec(planned)).unwrap_or(planned).version.index
 }
 
 /// Adds Docker's message for a failed step to an error.
@@ -200,7 +201,7 @@ mod tests {
     use crate::docker::service::Version;
 
     #[test]
-    fn what_others_have_changed_since_is_not_overwritten() {
+    fn stepwise_deploy_does_not_overwrite_concurrent_service_change() {
         let service = |index: u64, image: &str, content: u64| {
             let config = json!({ "ConfigID": "c", "ContentVersion": content });
             let container = json!({ "Image": image, "Configs": [config] });

@@ -49,7 +49,7 @@ pub struct StackVolumes {
 impl StackVolumes {
     /// Whether a volume of a later list is in this one, as removable or as kept.
     pub fn has_listed(&self, volume: &StackVolume) -> bool {
-        let mut listed = self.removable.iter().chain(self.kept.iter().map(|(kept, _)| kept));
+        let mut listed = self.removable.iter().chain(self.kept.iter().map(|(retained, _)| retained));
         listed.any(|other| other.name == volume.name && other.node_id == volume.node_id)
     }
 }
@@ -94,7 +94,7 @@ impl Swarm {
     /// Removes listed volumes after their stacks, and returns the result for each. One that is in use again stays.
     ///
     /// # Errors
-    /// The managers cannot say what is in use. Nothing was removed then.
+    /// The managers cannot report which volumes are in use. Nothing is removed in that case.
     pub async fn remove_stack_volumes(&self, volumes: &[StackVolume]) -> Result<Vec<Result<()>>> {
         let usage = &self.fetch_volume_usage().await?;
         let remove = async |volume: &StackVolume| {

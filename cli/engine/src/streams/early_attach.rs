@@ -7,7 +7,7 @@ use super::AsyncSession;
 use crate::engine::Engine;
 use crate::error::Result;
 
-/// Streams of a container's program, from now on or from its start.
+/// The streams of a container's process, from now on or from its start.
 #[derive(Debug)]
 pub struct Attachment {
     /// The process has a terminal, and so a single output stream.
@@ -16,7 +16,7 @@ pub struct Attachment {
     pub takes_input: bool,
     /// Its stdin is closed when this client's input ends.
     pub ends_input: bool,
-    ahead: Ahead,
+    state: Ahead,
 }
 
 impl Engine {
@@ -32,7 +32,7 @@ impl Engine {
                 has_terminal: record.config.tty,
                 takes_input: attach.stdin && record.config.stdin_open,
                 ends_input: record.config.stdin_once && !record.config.tty,
-                ahead: runtime.attach_ahead(&record.id, attach)?,
+                state: runtime.attach_ahead(&record.id, attach)?,
             })
         })
         .await
@@ -45,6 +45,6 @@ impl Attachment {
     /// # Errors
     /// The container was removed instead, or could not be started.
     pub async fn await_session(self) -> Result<AsyncSession> {
-        await_session(self.ahead).await
+        await_session(self.state).await
     }
 }

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_found_across_reads_and_passed_on_otherwise() {
+    fn detach_keys_match_across_reads_and_other_input_is_forwarded() {
         let mut keys = DetachKeys::new(None);
         assert_eq!(keys.scan_input(b"ab\x10"), (b"ab".to_vec(), false));
         assert_eq!(keys.scan_input(b"c"), (b"\x10c".to_vec(), false));
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn they_have_names() {
+    fn detach_key_names_are_parsed() {
         assert_eq!(parse_detach_keys("ctrl-p,ctrl-q").unwrap(), DEFAULT_KEYS);
         assert_eq!(parse_detach_keys("a,ctrl-a").unwrap(), [97, 1]);
         for unknown in ["ctrl-1", "ctrl-", "ab", ""] {

@@ -43,7 +43,7 @@ impl Engine {
         self.run_with_runtime(move |runtime| runtime.exec_detached(&container, &options)).await
     }
 
-    /// Connects to the streams of a container that runs.
+    /// Attaches to the streams of a running container.
     ///
     /// # Errors
     /// As [`Runtime::attach`].
@@ -52,7 +52,7 @@ impl Engine {
         AsyncSession::new(self.run_with_runtime(move |runtime| runtime.attach(&container, attach)).await?)
     }
 
-    /// Starts a container, connected to its streams before its program runs.
+    /// Starts a container, attaching to its streams before its process runs.
     ///
     /// # Errors
     /// As [`Runtime::start_attached`].

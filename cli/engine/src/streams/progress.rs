@@ -26,16 +26,16 @@ where
     W: Future<Output = Result<(), E>> + Send + 'static,
     E: Send + 'static,
 {
-    let teller = Arc::new(ProgressReporter::default());
-    let work = work(Arc::clone(&teller)).boxed();
-    let working = ProgressStream { teller, work: Some(work), failure: None };
+    let reporter = Arc::new(ProgressReporter::default());
+    let work = work(Arc::clone(&reporter)).boxed();
+    let working = ProgressStream { reporter, work: Some(work), failure: None };
     stream::try_unfold(working, async |mut working| {
         working.next_line().await.map(|line| line.map(|line| (line, working)))
     })
 }
 
 struct ProgressStream<E> {
-    teller: Arc<ProgressReporter>,
+    reporter: Arc<ProgressReporter>,
     /// `None` once the work has finished.
     work: Option<BoxFuture<'static, Result<(), E>>>,
     failure: Option<E>,
@@ -44,13 +44,13 @@ struct ProgressStream<E> {
 impl<E> ProgressStream<E> {
     async fn next_line(&mut self) -> Result<Option<Line>, E> {
         loop {
-            if let Some(line) = self.teller.pop_line() {
+            if let Some(line) = self.reporter.pop_line() {
                 return Ok(Some(line));
             }
             let Some(work) = &mut self.work else { return self.failure.take().map_or(Ok(None), Err) };
             // Cancel safe: the work future is kept, and so is a notification without a waiter.
             tokio::select! {
-                () = self.teller.filled.notified() => {}
+                () = self.reporter.filled.notified() => {}
                 done = work => {
                     self.work = None;
                     self.failure = done.err();
@@ -118,8 +118,8 @@ impl LineQueue {
     /// Whether a layer's byte count warrants another progress line.
     fn should_report_byte_count(&mut self, digest: &Digest, current: u64, total: u64) -> bool {
         let last = self.counted.get(digest);
-        let is_news = current == total || last.is_none_or(|last| last.abs_diff(current) >= STEP_BYTES);
-        if !is_news || self.lines.len() >= COUNTS_MAX {
+        let has_advanced = current == total || last.is_none_or(|last| last.abs_diff(current) >= STEP_BYTES);
+        if !has_advanced || self.lines.len() >= COUNTS_MAX {
             return false;
         }
         self.counted.insert(*digest, current);
@@ -141,9 +141,9 @@ fn layer_progress_line(digest: &Digest, event: &LayerEvent) -> Line {
 /// `[=====>          ]  1.2MB/12MB`
 fn format_progress_bar(current: u64, total: u64) -> String {
     let done = (u128::from(current) * u128::from(BAR_WIDTH) / u128::from(total)).min(u128::from(BAR_WIDTH)) as usize;
-    let left = BAR_WIDTH as usize - done;
+    let remaining = BAR_WIDTH as usize - done;
     let [current, total] = [current, total].map(|bytes| human::size(bytes as f64, 4));
-    format!("[{}>{}] {current:>8}/{total}", "=".repeat(done), " ".repeat(left))
+    format!("[{}>{}] {current:>8}/{total}", "=".repeat(done), " ".repeat(remaining))
 }
 
 #[cfg(test)]
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
     use crate::engine::Engine;
 
-    /// A pull of an image that the registry at this address would have, asked for once only.
+    /// Pulls an image from the registry at this address, without retries.
     fn pulled_from(directory: &TempDir, registry: &str) -> impl Stream<Item = crate::Result<Line>> + Send + use<> {
         let roots =
             Roots { root: directory.path().join("root"), run_root: directory.path().join("run"), ..Roots::default() };
@@ -172,16 +172,16 @@ mod tests {
             RegistrySettings { timeouts: Timeouts { attempts: 1, ..Timeouts::default() }, ..Default::default() };
         let reference: Reference = format!("{registry}/app:1").parse().unwrap();
         let options = PullOptions { settings, ..PullOptions::default() };
-        progress(move |teller| async move {
-            teller.announce(Line::status("it has begun"));
-            engine.pull_image(&reference, &options, &*teller).await.map(drop)
+        progress(move |reporter| async move {
+            reporter.announce(Line::status("it has begun"));
+            engine.pull_image(&reference, &options, &*reporter).await.map(drop)
         })
     }
 
     #[tokio::test]
-    async fn a_pull_that_never_begins_says_why_and_nothing_else() {
+    async fn pull_from_unreachable_registry_yields_only_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        // Nobody listens there, and nobody is given that port.
+        // Nothing listens on port 1, and the kernel never assigns it.
         let registry = "127.0.0.1:1";
         let mut lines = pin!(pulled_from(&directory, registry));
         let failure = lines.next().await.unwrap().unwrap_err();
@@ -191,56 +191,56 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pull_that_is_left_lets_the_registry_go() {
+    async fn dropping_pull_stream_closes_registry_connection() {
         let directory = tempfile::tempdir().unwrap();
         let registry = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut lines = Box::pin(pulled_from(&directory, &registry.local_addr().unwrap().to_string()));
-        let asked = async {
+        let accepted = async {
             let (mut connection, _) = registry.accept().await.unwrap();
             assert_ne!(connection.read_u8().await.unwrap(), 0);
             connection
         };
         let mut connection = tokio::select! {
-            connection = asked => connection,
+            connection = accepted => connection,
             line = lines.next() => panic!("{line:?}"),
         };
         drop(lines);
-        // The rest of the question, and the end: nobody waits for an answer.
-        let mut question = Vec::new();
-        let end = tokio::time::timeout(Duration::from_secs(20), connection.read_to_end(&mut question)).await;
+        // Read the rest of the request, then EOF: the client no longer waits for a response.
+        let mut request = Vec::new();
+        let end = tokio::time::timeout(Duration::from_secs(20), connection.read_to_end(&mut request)).await;
         let end = end.expect("the connection is given up").map_err(|failure| failure.kind());
         assert!(matches!(end, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
     }
 
     #[tokio::test]
-    async fn what_was_told_comes_before_the_failure() {
-        let lines = progress(|teller| async move {
-            teller.announce(Line::status("heading"));
-            teller.message("one");
-            teller.message("two");
+    async fn progress_stream_yields_queued_lines_before_error() {
+        let lines = progress(|reporter| async move {
+            reporter.announce(Line::status("heading"));
+            reporter.message("one");
+            reporter.message("two");
             Err("broken")
         });
-        let told: Vec<_> = lines.collect().await;
+        let items: Vec<_> = lines.collect().await;
         let status = |text: &str| Ok(Line::status(text));
-        assert_eq!(told, [status("heading"), status("one"), status("two"), Err("broken")]);
+        assert_eq!(items, [status("heading"), status("one"), status("two"), Err("broken")]);
     }
 
     #[test]
-    fn only_counts_are_left_out_for_a_slow_reader() {
-        let (teller, digest) = (ProgressReporter::default(), Digest::of(b"layer"));
+    fn progress_stream_drops_only_byte_counts_for_slow_reader() {
+        let (reporter, digest) = (ProgressReporter::default(), Digest::of(b"layer"));
         let total = 1 << 30;
         for current in (0..total).step_by(1 << 14) {
-            teller.layer(&digest, LayerEvent::Downloading { current, total });
+            reporter.layer(&digest, LayerEvent::Downloading { current, total });
         }
-        teller.layer(&digest, LayerEvent::PullComplete);
-        let lines: Vec<Line> = std::iter::from_fn(|| teller.pop_line()).collect();
+        reporter.layer(&digest, LayerEvent::PullComplete);
+        let lines: Vec<Line> = std::iter::from_fn(|| reporter.pop_line()).collect();
         assert_eq!(lines.len(), COUNTS_MAX + 1);
         assert_eq!(lines[1].progress_detail, Some(Detail { current: STEP_BYTES, total }));
         assert_eq!(lines.last().unwrap().status.as_deref(), Some("Pull complete"));
     }
 
     #[test]
-    fn lines_are_as_docker_writes_them() {
+    fn layer_progress_lines_match_docker_json() {
         let digest = Digest::of(b"");
         let written = |event| serde_json::to_value(layer_progress_line(&digest, &event)).unwrap();
         assert_eq!(

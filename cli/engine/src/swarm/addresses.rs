@@ -11,18 +11,18 @@ pub use crate::compat::{advertise, with_port};
 /// The managers' port.
 pub const PORT: u16 = 2377;
 
-/// One address of one interface of this machine.
+/// An address of a network interface on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterfaceAddress {
     /// The interface's name.
     pub interface: String,
-    /// Its address.
+    /// The interface's address.
     pub address: Ipv4Addr,
     /// Whether the interface is a real device, not a tunnel, bridge or similar.
     pub is_device: bool,
 }
 
-/// The IPv4 addresses of this machine's (network namespace's) interfaces that are up.
+/// The IPv4 addresses of the interfaces that are up in the current network namespace.
 pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
     let all = nix::ifaddrs::getifaddrs().map_err(|failure| {
         Error::new(ErrorKind::Internal, format!("cannot read the interfaces' addresses: {failure}"))
@@ -41,14 +41,14 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
 }
 
 /// `HOST:PORT` from an address or interface with or without a port.
-pub fn resolve_socket_address(text: &str, port: u16, known: &[InterfaceAddress]) -> Result<SocketAddr> {
+pub fn resolve_socket_address(text: &str, port: u16, host_addresses: &[InterfaceAddress]) -> Result<SocketAddr> {
     let (host, port) = split_host_port(text, port)?;
-    Ok(SocketAddr::new(resolve_ip_or_interface(&host, known)?, port))
+    Ok(SocketAddr::new(resolve_ip_or_interface(&host, host_addresses)?, port))
 }
 
 /// Like `resolve_socket_address`, but returns a string, with a port only if `text` has one.
-pub fn resolved(text: &str, known: &[InterfaceAddress]) -> Result<String> {
-    let address = resolve_socket_address(text, 0, known)?;
+pub fn resolved(text: &str, host_addresses: &[InterfaceAddress]) -> Result<String> {
+    let address = resolve_socket_address(text, 0, host_addresses)?;
     Ok(if address.port() == 0 { address.ip().to_string() } else { address.to_string() })
 }
 
@@ -65,11 +65,11 @@ pub(super) fn split_host_port(text: &str, port: u16) -> Result<(String, u16)> {
     }
 }
 
-fn resolve_ip_or_interface(host: &str, known: &[InterfaceAddress]) -> Result<IpAddr> {
+fn resolve_ip_or_interface(host: &str, host_addresses: &[InterfaceAddress]) -> Result<IpAddr> {
     if let Ok(address) = host.parse() {
         return Ok(address);
     }
-    let of_interface: Vec<&InterfaceAddress> = known.iter().filter(|found| found.interface == host).collect();
+    let of_interface: Vec<&InterfaceAddress> = host_addresses.iter().filter(|found| found.interface == host).collect();
     match *of_interface.as_slice() {
         [one] => Ok(one.address.into()),
         [] => Err(Error::bad_argument(format!(
@@ -82,14 +82,14 @@ fn resolve_ip_or_interface(host: &str, known: &[InterfaceAddress]) -> Result<IpA
     }
 }
 
-/// The address to advertise: the one asked for, the one listened on, or the machine's only one.
+/// The address to advertise: the requested address, else the listen address, else the host's only address.
 pub fn choose_advertise_address(
-    asked: Option<&str>,
+    requested: Option<&str>,
     listen: SocketAddr,
-    known: &[InterfaceAddress],
+    host_addresses: &[InterfaceAddress],
 ) -> Result<SocketAddr> {
-    if let Some(text) = asked {
-        let address = resolve_socket_address(text, listen.port(), known)?;
+    if let Some(text) = requested {
+        let address = resolve_socket_address(text, listen.port(), host_addresses)?;
         if address.ip().is_unspecified() {
             return Err(Error::bad_argument("advertise address must be a non-zero IP address"));
         }
@@ -98,16 +98,16 @@ pub fn choose_advertise_address(
     if !listen.ip().is_unspecified() {
         return Ok(listen);
     }
-    let mut outward: Vec<&InterfaceAddress> = known
+    let mut candidates: Vec<&InterfaceAddress> = host_addresses
         .iter()
         .filter(|found| !found.address.is_loopback() && !is_container_interface(&found.interface))
         .collect();
-    // As docker: VPNs and the bridges of virtual machines count only where no device has an address.
+    // As in Docker, VPNs and VM bridges are considered only if no physical device has an address.
     let is_preferred = |found: &&InterfaceAddress| found.is_device && !found.address.is_link_local();
-    if outward.iter().any(is_preferred) {
-        outward.retain(is_preferred);
+    if candidates.iter().any(is_preferred) {
+        candidates.retain(is_preferred);
     }
-    match *outward.as_slice() {
+    match *candidates.as_slice() {
         [one] => Ok(SocketAddr::new(one.address.into(), listen.port())),
         [] => {
             Err(Error::bad_argument("could not choose an IP address to advertise - specify one with --advertise-addr"))
@@ -149,38 +149,40 @@ mod tests {
     const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT);
 
     #[test]
-    fn finds_the_only_address() {
-        let machine = known(&[("lo", "127.0.0.1"), ("eth0", "10.1.0.2"), ("skep0", "172.17.0.1")]);
-        assert_eq!(choose_advertise_address(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
-        assert_eq!(choose_advertise_address(Some("eth0"), ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
+    fn advertise_address_defaults_to_only_external_address() {
+        let host_addresses = known(&[("lo", "127.0.0.1"), ("eth0", "10.1.0.2"), ("skep0", "172.17.0.1")]);
+        assert_eq!(choose_advertise_address(None, ANY, &host_addresses).unwrap().to_string(), "10.1.0.2:2377");
+        assert_eq!(choose_advertise_address(Some("eth0"), ANY, &host_addresses).unwrap().to_string(), "10.1.0.2:2377");
         assert_eq!(
-            choose_advertise_address(Some("10.1.0.2:3000"), ANY, &machine).unwrap().to_string(),
+            choose_advertise_address(Some("10.1.0.2:3000"), ANY, &host_addresses).unwrap().to_string(),
             "10.1.0.2:3000"
         );
-        assert!(choose_advertise_address(Some("0.0.0.0"), ANY, &machine).is_err());
-        assert!(choose_advertise_address(Some("eth7"), ANY, &machine).unwrap_err().to_string().contains("eth7"));
+        assert!(choose_advertise_address(Some("0.0.0.0"), ANY, &host_addresses).is_err());
+        assert!(choose_advertise_address(Some("eth7"), ANY, &host_addresses).unwrap_err().to_string().contains("eth7"));
     }
 
     #[test]
-    fn does_not_guess_among_several() {
-        let machine = known(&[("eth0", "10.1.0.2"), ("eth1", "10.2.0.2")]);
+    fn ambiguous_advertise_address_is_rejected() {
+        let host_addresses = known(&[("eth0", "10.1.0.2"), ("eth1", "10.2.0.2")]);
         assert_eq!(
-            choose_advertise_address(None, ANY, &machine).unwrap_err().to_string(),
+            choose_advertise_address(None, ANY, &host_addresses).unwrap_err().to_string(),
             "could not choose an IP address to advertise since this system has multiple addresses on different \
              interfaces (10.1.0.2 on eth0 and 10.2.0.2 on eth1) - specify one with --advertise-addr"
         );
-        let machine = known(&[("eth0", "10.1.0.2"), ("eth0", "10.1.0.3")]);
-        assert!(choose_advertise_address(None, ANY, &machine).unwrap_err().to_string().contains("on interface eth0"));
+        let host_addresses = known(&[("eth0", "10.1.0.2"), ("eth0", "10.1.0.3")]);
+        assert!(
+            choose_advertise_address(None, ANY, &host_addresses).unwrap_err().to_string().contains("on interface eth0")
+        );
         assert!(choose_advertise_address(None, ANY, &[]).is_err());
-        assert!(resolve_socket_address("eth0:x", PORT, &machine).is_err());
+        assert!(resolve_socket_address("eth0:x", PORT, &host_addresses).is_err());
     }
 
     #[test]
-    fn devices_come_before_tunnels_and_bridges() {
-        let machine = known(&[("wg0", "10.8.0.1"), ("eth0", "10.1.0.2"), ("virbr0", "192.168.122.1")]);
-        assert_eq!(choose_advertise_address(None, ANY, &machine).unwrap().to_string(), "10.1.0.2:2377");
-        assert_eq!(choose_advertise_address(Some("wg0"), ANY, &machine).unwrap().to_string(), "10.8.0.1:2377");
-        assert_eq!(choose_advertise_address(None, ANY, &machine[..1]).unwrap().to_string(), "10.8.0.1:2377");
+    fn advertise_address_prefers_physical_devices_to_tunnels_and_bridges() {
+        let host_addresses = known(&[("wg0", "10.8.0.1"), ("eth0", "10.1.0.2"), ("virbr0", "192.168.122.1")]);
+        assert_eq!(choose_advertise_address(None, ANY, &host_addresses).unwrap().to_string(), "10.1.0.2:2377");
+        assert_eq!(choose_advertise_address(Some("wg0"), ANY, &host_addresses).unwrap().to_string(), "10.8.0.1:2377");
+        assert_eq!(choose_advertise_address(None, ANY, &host_addresses[..1]).unwrap().to_string(), "10.8.0.1:2377");
         assert!(
             choose_advertise_address(None, ANY, &known(&[("bond0", "10.1.0.2"), ("eth2", "169.254.1.2")])).is_err()
         );

@@ -79,12 +79,12 @@ impl Engine {
             return Err(Error::bad_argument(format!("data path port number {port} is not in the range 1024-49151")));
         }
         settings::validate_swarm_spec(&request.spec)?;
-        // The first root is new, whichever number asks for that.
+        // The first root CA is new anyway, so any `ForceRotate` value is accepted.
         let ca_config = &request.spec.ca_config;
         if settings::requested_root_rotation(ca_config, ca_config.force_rotate.unwrap_or_default()).is_some() {
-            let words = "a swarm begins with a root certificate of its own: put yours in its place afterwards, with \
+            let message = "a swarm begins with a root certificate of its own: put yours in its place afterwards, with \
                          \"swarm ca --rotate\"";
-            return Err(Error::new(ErrorKind::NotSupported, words));
+            return Err(Error::new(ErrorKind::NotSupported, message));
         }
         let change = self.is_in_swarm().then(|| requested_settings_change(request)).transpose()?;
         let interfaces = addresses::interfaces()?;
@@ -121,12 +121,12 @@ impl Engine {
         let founded = self.init_swarm_via_agent(request, program).await?;
         if let Some(change) = change.filter(|change| *change != SwarmChange::default()) {
             let swarm = self.swarm().await?;
-            // A new leader may be writing to the swarm's object itself.
+            // Retry once: a new leader may be updating the cluster object at the same time.
             if swarm.change(change.clone()).await.is_err() {
                 swarm.change(change).await.map_err(|error| {
-                    let words = "this node is now the only manager, but the settings were not applied (use \"skep \
+                    let message = "this node is now the only manager, but the settings were not applied (use \"skep \
                          swarm update\")";
-                    Error::new(error.kind(), format!("{words}: {error}"))
+                    Error::new(error.kind(), format!("{message}: {error}"))
                 })?;
             }
         }
@@ -224,7 +224,7 @@ impl Engine {
         };
         let agent = Agent::connect_or_spawn(self, program).await?;
         match agent.client.join(request).await {
-            Ok(answer) => Ok(match answer.role() {
+            Ok(response) => Ok(match response.role() {
                 NodeRole::Worker => Role::Worker,
                 NodeRole::Manager => Role::Manager,
             }),
@@ -244,7 +244,7 @@ impl Engine {
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
         }
-        // Also with an agent that does not run: leaving has to be possible then.
+        // Start the agent if necessary: leaving must also work while it is not running.
         let agent = Agent::connect_or_spawn(self, program).await?;
         // The agent cannot do this: a restore sends the same request, also from older clients, and reads a snapshot next.
         let snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
@@ -252,14 +252,14 @@ impl Engine {
             // First, in case this process is killed. A failure is reported below, and does not prevent leaving.
             snapshots.remove_all().ok();
         }
-        let left = agent.client.leave(LeaveRequest { force }).await?;
+        let response = agent.client.leave(LeaveRequest { force }).await?;
         let engine = self.clone();
         let closed = run_blocking(move || engine.close_unused_swarm_ports()).await;
         snapshots.remove_all().map_err(|error| {
             Error::from(error).because("this node left the swarm, but a snapshot with its secrets remains: delete it")
         })?;
         let open_ports = closed.err().map(|error| format!("the swarm's ports are still open: {}", chain_of(&error)));
-        let warnings = non_empty(&left.warning).into_iter().chain(open_ports.as_deref()).collect::<Vec<_>>();
+        let warnings = non_empty(&response.warning).into_iter().chain(open_ports.as_deref()).collect::<Vec<_>>();
         Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
     }
 }
@@ -315,17 +315,17 @@ fn to_cluster_spec(spec: &docker::SwarmSpec) -> ClusterSpec {
     }
 }
 
-/// Derives missing addresses from the others and from the interfaces in `known`.
+/// Derives missing addresses from the others and from the interfaces in `host_addresses`.
 pub(super) fn resolve_node_addresses(
     listen: &str,
     advertise: Option<&str>,
     data_path: Option<&str>,
-    known: &[InterfaceAddress],
+    host_addresses: &[InterfaceAddress],
 ) -> Result<Addresses> {
-    let listen = addresses::resolve_socket_address(listen, addresses::PORT, known)?;
-    let advertise = addresses::choose_advertise_address(advertise, listen, known)?;
+    let listen = addresses::resolve_socket_address(listen, addresses::PORT, host_addresses)?;
+    let advertise = addresses::choose_advertise_address(advertise, listen, host_addresses)?;
     let data_path = match data_path {
-        Some(asked) => addresses::resolve_socket_address(asked, 0, known)?.ip(),
+        Some(requested) => addresses::resolve_socket_address(requested, 0, host_addresses)?.ip(),
         None => advertise.ip(),
     };
     Ok(Addresses { listen, advertise, data_path: data_path.to_string() })
@@ -333,10 +333,13 @@ pub(super) fn resolve_node_addresses(
 
 /// The listen, advertise and data path addresses for `force_new_cluster`; "" for each that the request leaves
 /// unchanged.
-fn resolve_changed_addresses(request: &docker::InitRequest, known: &[InterfaceAddress]) -> Result<[String; 3]> {
-    let resolved = |asked: &str| match asked {
+fn resolve_changed_addresses(
+    request: &docker::InitRequest,
+    host_addresses: &[InterfaceAddress],
+) -> Result<[String; 3]> {
+    let resolved = |requested: &str| match requested {
         "" => Ok(String::new()),
-        asked => addresses::resolved(asked, known),
+        requested => addresses::resolved(requested, host_addresses),
     };
     let listen = non_empty(&request.listen_addr).filter(|listen| *listen != LISTEN_DEFAULT).unwrap_or_default();
     Ok([resolved(listen)?, resolved(&request.advertise_addr)?, resolved(&request.data_path_addr)?])
@@ -348,17 +351,20 @@ fn resolve_join_addresses(
     advertise: Option<&str>,
     data_path: Option<&str>,
     towards_manager: Option<IpAddr>,
-    known: &[InterfaceAddress],
+    host_addresses: &[InterfaceAddress],
 ) -> Result<Addresses> {
-    let listens_everywhere = addresses::resolve_socket_address(listen, addresses::PORT, known)?.ip().is_unspecified();
-    let own = towards_manager.filter(|own| listens_everywhere && !own.is_loopback()).map(|own| own.to_string());
-    resolve_node_addresses(listen, advertise.or(own.as_deref()), data_path, known)
+    let listens_everywhere =
+        addresses::resolve_socket_address(listen, addresses::PORT, host_addresses)?.ip().is_unspecified();
+    let source_ip = towards_manager
+        .filter(|source_ip| listens_everywhere && !source_ip.is_loopback())
+        .map(|source_ip| source_ip.to_string());
+    resolve_node_addresses(listen, advertise.or(source_ip.as_deref()), data_path, host_addresses)
 }
 
 /// Resolves managers given as `HOST[:PORT]`, IPv4 addresses first. Only one has to resolve.
-async fn resolve_manager_addresses(named: &[String]) -> Result<Vec<SocketAddr>> {
+async fn resolve_manager_addresses(remote_addrs: &[String]) -> Result<Vec<SocketAddr>> {
     let (mut found, mut failure) = (Vec::new(), None);
-    for text in named {
+    for text in remote_addrs {
         let (host, port) = addresses::split_host_port(text, addresses::PORT)?;
         let host = host.trim_matches(['[', ']']);
         match skep_http::resolve_host_name(host).await {
@@ -378,15 +384,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn managers_are_found_by_name_and_the_port_may_be_left_out() {
-        let named = ["10.0.0.1", "[fd00::1]", "manager.localhost:99"].map(str::to_owned);
-        let found = resolve_manager_addresses(&named).await.unwrap_or_default();
+    async fn join_resolves_manager_host_names_and_default_port() {
+        let remote_addrs = ["10.0.0.1", "[fd00::1]", "manager.localhost:99"].map(str::to_owned);
+        let found = resolve_manager_addresses(&remote_addrs).await.unwrap_or_default();
         let found: Vec<String> = found.iter().map(SocketAddr::to_string).collect();
         assert_eq!(found, ["10.0.0.1:2377", "127.0.0.1:99", "[fd00::1]:2377", "[::1]:99"]);
     }
 
     #[test]
-    fn who_goes_on_alone_changes_the_settings_that_are_named() {
+    fn force_new_cluster_changes_only_specified_settings() {
         let changed = |json: &str| {
             let request: docker::InitRequest = serde_json::from_str(json).map_err(|error| error.to_string())?;
             requested_settings_change(&request).map_err(|error| error.to_string())
@@ -397,21 +403,22 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_advertises_the_address_that_leads_to_the_manager() {
-        let known = [InterfaceAddress { interface: "eth0".to_owned(), address: [10, 0, 0, 9].into(), is_device: true }];
-        for (listen, asked, way, advertised) in [
+    fn join_advertises_source_address_of_route_to_manager() {
+        let host_addresses =
+            [InterfaceAddress { interface: "eth0".to_owned(), address: [10, 0, 0, 9].into(), is_device: true }];
+        for (listen, requested, source_ip, advertised) in [
             (LISTEN_DEFAULT, None, [10_u8, 8, 0, 2], "10.8.0.2:2377"),
             (LISTEN_DEFAULT, None, [127, 0, 0, 1], "10.0.0.9:2377"),
             (LISTEN_DEFAULT, Some("eth0"), [10, 8, 0, 2], "10.0.0.9:2377"),
             ("eth0:99", None, [10, 8, 0, 2], "10.0.0.9:99"),
         ] {
-            let at = resolve_join_addresses(listen, asked, None, Some(IpAddr::from(way)), &known);
+            let at = resolve_join_addresses(listen, requested, None, Some(IpAddr::from(source_ip)), &host_addresses);
             assert_eq!(at.ok().map(|at| at.advertise.to_string()).as_deref(), Some(advertised));
         }
     }
 
     #[test]
-    fn who_goes_on_alone_changes_the_addresses_that_are_named() {
+    fn force_new_cluster_changes_only_specified_addresses() {
         let eth1 = InterfaceAddress { interface: "eth1".to_owned(), address: [10, 0, 0, 9].into(), is_device: true };
         let changed = |listen: &str, advertise: &str| {
             let (listen_addr, advertise_addr) = (listen.to_owned(), advertise.to_owned());
@@ -424,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn availability_is_a_word() {
+    fn node_availability_is_parsed_case_insensitively() {
         assert_eq!(parse_availability("Drain").ok(), Some(NodeAvailability::Drain));
         assert!(parse_availability("maybe").is_err());
     }

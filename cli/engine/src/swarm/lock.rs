@@ -56,7 +56,7 @@ impl Swarm {
         self.own_unlock_key().await?.ok_or_else(|| Error::conflict("no unlock key is set"))
     }
 
-    /// As [`Swarm::unlock_key`]; `None` where there is none.
+    /// Like [`Swarm::unlock_key`], but returns `None` if there is no key.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`].
@@ -78,13 +78,13 @@ impl Swarm {
     }
 
     /// Waits until this node's keys are encrypted as the swarm specifies, so that this holds if it is stopped next.
-    pub(super) async fn wait_for_key_reencryption(&self, wanted: &Cluster) -> Result<()> {
+    pub(super) async fn wait_for_key_reencryption(&self, desired: &Cluster) -> Result<()> {
         let deadline = Instant::now() + REENCRYPT_TIMEOUT;
-        while self.client().info(InfoRequest {}).await?.unlock_version < wanted.unlock_version {
+        while self.client().info(InfoRequest {}).await?.unlock_version < desired.unlock_version {
             if Instant::now() > deadline {
-                let words = "the swarm is updated, but this node has not re-encrypted its keys yet: see the agent's \
+                let message = "the swarm is updated, but this node has not re-encrypted its keys yet: see the agent's \
                          log";
-                return Err(Error::new(ErrorKind::Timeout, words));
+                return Err(Error::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -45,10 +45,10 @@ fn rotate_log_if_too_large(log: &Path, bytes_max: u64) -> io::Result<()> {
     let _silence = io::stderr().lock();
     let mut file = File::options().read(true).write(true).open(log)?;
     file.seek(SeekFrom::Start(length - bytes_max))?;
-    let kept = File::create(log.with_extension("log.1")).and_then(|mut earlier| io::copy(&mut file, &mut earlier));
+    let copied = File::create(log.with_extension("log.1")).and_then(|mut earlier| io::copy(&mut file, &mut earlier));
     // Truncate even if the copy failed: it matters most on a full disk.
     file.set_len(0)?;
-    kept.map(drop)
+    copied.map(drop)
 }
 
 #[cfg(test)]
@@ -59,16 +59,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_log_is_begun_anew_under_its_writer() {
+    fn oversized_agent_log_is_rotated_while_open_for_writing() {
         let directory = tempfile::tempdir().unwrap();
         let paths = ["agent.log.1", "agent.log"].map(|name| directory.path().join(name));
         rotate_log_if_too_large(&paths[1], 4).unwrap();
         let mut writer = File::options().create(true).append(true).open(&paths[1]).unwrap();
-        for (said, left) in [("abcd", ["", "abcd"]), ("ef", ["cdef", ""]), ("g", ["cdef", "g"]), ("hijk", ["hijk", ""])]
+        for (written, expected) in
+            [("abcd", ["", "abcd"]), ("ef", ["cdef", ""]), ("g", ["cdef", "g"]), ("hijk", ["hijk", ""])]
         {
-            writer.write_all(said.as_bytes()).unwrap();
+            writer.write_all(written.as_bytes()).unwrap();
             rotate_log_if_too_large(&paths[1], 4).unwrap();
-            assert_eq!(paths.each_ref().map(|path| std::fs::read_to_string(path).unwrap_or_default()), left);
+            assert_eq!(paths.each_ref().map(|path| std::fs::read_to_string(path).unwrap_or_default()), expected);
         }
     }
 }

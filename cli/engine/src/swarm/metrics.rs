@@ -51,7 +51,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// Where metrics are served.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetricsAddress {
-    /// The path of a socket, which root may use.
+    /// The path of a Unix socket, accessible to root.
     Unix(PathBuf),
     /// An address and port of this host. Any client that can reach it may read the metrics.
     Tcp(SocketAddr),
@@ -67,7 +67,7 @@ impl fmt::Display for MetricsAddress {
 }
 
 impl MetricsAddress {
-    /// Begins to listen.
+    /// Binds the listening socket.
     ///
     /// # Errors
     /// The address is in use or is not on this host.
@@ -93,7 +93,7 @@ fn bind_unix_listener(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// A socket that listens.
+/// A listening socket.
 enum Listener {
     Unix(UnixListener),
     Tcp(TcpListener),
@@ -112,9 +112,9 @@ impl Listener {
 /// The metrics to serve.
 pub(super) struct Metrics {
     /// The node's health in its swarm.
-    pub vitals: Vitals,
+    pub health: Vitals,
     /// The agent's metrics.
-    pub measures: AgentMetrics,
+    pub agent_metrics: AgentMetrics,
     /// Image pull metrics.
     pub pulled: PullMetrics,
     /// The HTTP proxy, which is queried for each scrape.
@@ -192,15 +192,15 @@ impl Metrics {
 
     fn unhealthy_reason(&self) -> Option<String> {
         let hang = liveness().stalls().first().map(|stall| format!("the agent hangs: {stall}"));
-        hang.or_else(|| self.vitals.unready_reason())
+        hang.or_else(|| self.health.unready_reason())
     }
 
     fn encode_metrics(&self, proxy: Option<ProxyMetrics>) -> Result<String, fmt::Error> {
         let node = (Cow::Borrowed("node"), Cow::Owned(hostname()));
         let mut registry = Registry::with_labels(std::iter::once(node));
         registry.register("skep_build", "The release that runs", Info::new([("version", VERSION)]));
-        self.vitals.register_metrics(&mut registry);
-        self.measures.register(&mut registry);
+        self.health.register_metrics(&mut registry);
+        self.agent_metrics.register(&mut registry);
         self.pulled.register(&mut registry);
         if let Some(proxy) = proxy {
             registry.register_collector(Box::new(proxy));
@@ -220,15 +220,15 @@ mod tests {
 
     fn metrics() -> Metrics {
         Metrics {
-            vitals: Vitals::default(),
-            measures: AgentMetrics::with_container_metrics(),
+            health: Vitals::default(),
+            agent_metrics: AgentMetrics::with_container_metrics(),
             pulled: PullMetrics::default(),
             proxy: None,
         }
     }
 
     #[test]
-    fn health_is_what_the_node_can_do_and_not_that_somebody_answers() {
+    fn health_endpoint_returns_503_before_agent_runs_while_metrics_work() {
         let page = |method: Method, path: &str| metrics().respond_to_request(&method, path, None).status().as_u16();
         assert_eq!(page(Method::GET, "/health"), 503, "its agent does not run yet");
         assert_eq!([page(Method::GET, "/metrics"), page(Method::HEAD, "/metrics")], [200, 200]);
@@ -238,11 +238,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_takes_the_socket_of_one_that_was_killed_and_of_no_other() {
+    async fn metrics_socket_is_replaced_only_if_stale() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("metrics.sock");
         let address = MetricsAddress::Unix(path.clone());
-        // Never listened on: of one that was, another test's child may have a copy until its program runs.
+        // Bind without listening: another test's forked child could hold a copy of a listening socket until it calls exec.
         tokio::net::UnixSocket::new_stream().unwrap().bind(&path).unwrap();
         let listener = address.bind_listener().await.unwrap();
         assert_eq!(address.bind_listener().await.err().map(|error| error.kind()), Some(ErrorKind::Conflict));
@@ -250,11 +250,11 @@ mod tests {
         serving.spawn(serve_metrics_connections(listener, metrics()));
         let mut client = tokio::net::UnixStream::connect(&path).await.unwrap();
         client.write_all(b"GET /metrics HTTP/1.1\r\nHost: skep\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
         assert!(
-            answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.contains("skep_network_repaired_total"),
-            "{answer}"
+            response.starts_with("HTTP/1.1 200 OK\r\n") && response.contains("skep_network_repaired_total"),
+            "{response}"
         );
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, "somebody's").unwrap();

@@ -47,18 +47,18 @@ pub use crate::compat::HowToJoin;
 /// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
 
-/// The part of a swarm's specification that an update changes; `None` leaves it.
+/// Changes to a swarm's specification; a `None` field stays unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SwarmChange {
     /// The node certificate lifetime, in nanoseconds.
     pub node_cert_expiry_ns: Option<i64>,
     /// The heartbeat period of nodes, in nanoseconds.
     pub dispatcher_heartbeat_ns: Option<i64>,
-    /// How many ended tasks are kept for each slot.
+    /// How many finished tasks are retained per slot.
     pub task_history_limit: Option<i64>,
     /// How many snapshots are kept in addition to the latest.
     pub max_snapshots: Option<u64>,
-    /// Entries of the log between two snapshots.
+    /// The number of Raft log entries between snapshots.
     pub snapshot_interval: Option<u64>,
     /// How nodes are chosen for tasks.
     pub placement_strategy: Option<PlacementStrategy>,
@@ -78,7 +78,7 @@ pub struct SwarmChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PlacementStrategy {
-    /// The same number of tasks everywhere.
+    /// The same number of tasks on every node.
     Spread,
     /// Tasks with reservations on as few nodes as possible.
     Binpack,
@@ -89,12 +89,12 @@ impl PlacementStrategy {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an unknown strategy.
-    pub fn of_word(word: &str) -> Result<Self> {
-        match word {
+    pub fn of_word(name: &str) -> Result<Self> {
+        match name {
             "spread" => Ok(Self::Spread),
             "binpack" => Ok(Self::Binpack),
             _ => Err(Error::bad_argument(format!(
-                "invalid placement strategy {word:?}, only spread and binpack are supported"
+                "invalid placement strategy {name:?}, only spread and binpack are supported"
             ))),
         }
     }
@@ -122,7 +122,7 @@ enum CredentialRotation {
 /// The token and address that a node needs to join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinInfo {
-    /// The token of the role.
+    /// The join token for the role.
     pub token: String,
     /// `HOST:PORT` of a manager.
     pub address: String,
@@ -142,8 +142,8 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`].
     pub async fn networks(&self) -> Result<Vec<Network>> {
-        let answer = self.client().list_networks(ListNetworksRequest {}).await?;
-        Ok(answer.networks.iter().map(crate::convert::network::swarm_network_to_list_entry).collect())
+        let response = self.client().list_networks(ListNetworksRequest {}).await?;
+        Ok(response.networks.iter().map(crate::convert::network::swarm_network_to_list_entry).collect())
     }
 
     /// Updates the swarm's specification; returns the unlock key if this update created one.
@@ -175,8 +175,8 @@ impl Swarm {
         if let Some(strategy) = change.placement_strategy {
             spec.set_placement_strategy(strategy.into());
         }
-        if let Some(given) = &change.external_cas {
-            spec.external_cas = root::to_proto_external_cas(given, None)?;
+        if let Some(requested) = &change.external_cas {
+            spec.external_cas = root::to_proto_external_cas(requested, None)?;
         }
         if let Some(driver) = &change.log_driver {
             let driver = crate::services::merge_log_driver(spec.log_driver.as_ref(), driver);
@@ -220,18 +220,18 @@ impl Swarm {
     /// `HOST:PORT` of this manager.
     async fn own_manager_address(&self) -> Result<String> {
         let info = self.client().info(InfoRequest {}).await?;
-        let own = info.managers.iter().find(|manager| manager.node_id == info.node_id).or(info.managers.first());
-        Ok(own.map(|manager| manager.addr.clone()).unwrap_or_default())
+        let local = info.managers.iter().find(|manager| manager.node_id == info.node_id).or(info.managers.first());
+        Ok(local.map(|manager| manager.addr.clone()).unwrap_or_default())
     }
 
     async fn update_cluster_spec(
         &self,
-        seen: &Cluster,
+        current: &Cluster,
         spec: ClusterSpec,
         renewed: CredentialRotation,
     ) -> Result<Cluster> {
         let request = UpdateClusterRequest {
-            version: seen.meta.unwrap_or_default().version,
+            version: current.meta.unwrap_or_default().version,
             spec: Some(spec),
             rotate_worker_token: renewed == CredentialRotation::WorkerToken,
             rotate_manager_token: renewed == CredentialRotation::ManagerToken,

@@ -122,7 +122,7 @@ pub struct TaskLine {
     pub service: String,
     /// Its slot; 0 for a global service.
     pub slot: u64,
-    /// The id of its node; empty before it has one.
+    /// The ID of the task's node; empty until it is assigned.
     pub node: String,
     /// Its current state.
     pub state: &'static str,
@@ -136,7 +136,7 @@ pub struct TaskLine {
     pub version: u64,
     /// `healthy` or `unhealthy`; empty without a health check.
     pub health: &'static str,
-    /// Why it failed or waits; empty where it does not.
+    /// Why the task failed or is waiting; otherwise empty.
     pub trouble: String,
     /// Restart backoff delays it, because the earlier tasks of its slot failed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -158,13 +158,13 @@ pub struct NetworkLine {
     pub stack: String,
     /// `overlay`, …
     pub driver: String,
-    /// Ranges of addresses.
+    /// The network's subnets.
     pub subnets: Vec<String>,
     /// Standalone containers may attach to it.
     pub attachable: bool,
     /// It has no external connectivity.
     pub internal: bool,
-    /// Published ports are balanced on it.
+    /// Whether this is the ingress network, which load-balances published ports.
     pub ingress: bool,
     /// Its allocation error; empty if there is none.
     pub trouble: String,
@@ -180,27 +180,27 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`]; [`crate::ErrorKind::NotSupported`] while the leader runs an older release.
     pub async fn overview(&self) -> Result<Overviews> {
-        let answers = self.client().watch_swarm().await?;
-        Ok(Box::pin(answers.map_ok(Overview::from).map_err(Error::from)))
+        let responses = self.client().watch_swarm().await?;
+        Ok(Box::pin(responses.map_ok(Overview::from).map_err(Error::from)))
     }
 }
 
 impl From<WatchSwarmResponse> for Overview {
-    fn from(told: WatchSwarmResponse) -> Self {
+    fn from(response: WatchSwarmResponse) -> Self {
         Self {
-            changes: told.changes,
-            nodes: told.nodes.iter().map(to_node_line).collect(),
-            services: told.services.iter().map(to_service_line).collect(),
-            tasks: told.tasks.iter().map(to_task_line).collect(),
-            networks: told.networks.iter().map(to_network_line).collect(),
-            gone: told.gone_ids,
+            changes: response.changes,
+            nodes: response.nodes.iter().map(to_node_line).collect(),
+            services: response.services.iter().map(to_service_line).collect(),
+            tasks: response.tasks.iter().map(to_task_line).collect(),
+            networks: response.networks.iter().map(to_network_line).collect(),
+            gone: response.gone_ids,
         }
     }
 }
 
 /// The first non-empty string.
-fn first_non_empty<'a>(words: impl IntoIterator<Item = &'a String>) -> String {
-    words.into_iter().find(|words| !words.is_empty()).cloned().unwrap_or_default()
+fn first_non_empty<'a>(texts: impl IntoIterator<Item = &'a String>) -> String {
+    texts.into_iter().find(|texts| !texts.is_empty()).cloned().unwrap_or_default()
 }
 
 fn stack_name(labels: &BTreeMap<String, String>) -> String {
@@ -213,7 +213,7 @@ fn strip_digest(pinned: &str) -> String {
 }
 
 fn to_node_line(node: &Node) -> NodeLine {
-    let wanted = node.spec.clone().unwrap_or_default();
+    let spec = node.spec.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
     let resources = description.resources.unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
@@ -225,14 +225,14 @@ fn to_node_line(node: &Node) -> NodeLine {
         name: description.hostname,
         role: node.role().word(),
         state: if is_unready { "unready" } else { status.state().word() },
-        availability: wanted.availability().word(),
+        availability: spec.availability().word(),
         leads: manager.leader,
         trouble: first_non_empty([&manager.trouble, &status.message]),
         address: status.addr,
         nano_cpus: resources.nano_cpus,
         memory_bytes: resources.memory_bytes,
         version: description.engine_version,
-        labels: wanted.annotations.unwrap_or_default().labels,
+        labels: spec.annotations.unwrap_or_default().labels,
     }
 }
 
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_told_by_what_it_is_to_be() {
+    fn overview_service_line_shows_desired_state() {
         let labels = [(NAMESPACE.to_owned(), "shop".to_owned())].into();
         let spec = ServiceSpec {
             annotations: Some(Annotations { name: "shop_web".to_owned(), labels }),
@@ -359,10 +359,10 @@ mod tests {
             ..ServiceSpec::default()
         };
         let fixed = Service { id: "s".to_owned(), spec: Some(spec.clone()), ..Service::default() };
-        let told = to_service_line(&fixed);
-        assert_eq!((&*told.name, &*told.stack, &*told.image), ("shop_web", "shop", "nginx:1"));
-        assert_eq!((told.mode, told.replicas, told.update, told.autoscaled), ("replicated", Some(3), "", false));
-        // What is left of a load that it no longer follows counts for nothing.
+        let line = to_service_line(&fixed);
+        assert_eq!((&*line.name, &*line.stack, &*line.image), ("shop_web", "shop", "nginx:1"));
+        assert_eq!((line.mode, line.replicas, line.update, line.autoscaled), ("replicated", Some(3), "", false));
+        // A leftover autoscale status is ignored once the service no longer autoscales.
         let called_for = Some(AutoscaleStatus { replicas: 7, ..AutoscaleStatus::default() });
         assert_eq!(to_service_line(&Service { autoscale: called_for, ..fixed.clone() }).replicas, Some(3));
         let spec = Some(ServiceSpec { autoscale: Some(Autoscale::default()), ..spec });
@@ -379,15 +379,15 @@ mod tests {
     }
 
     #[test]
-    fn a_task_says_why_it_does_not_run() {
+    fn overview_task_line_explains_why_task_is_not_running() {
         let mut status = TaskStatus { applied_at_ns: 5_000_000, timestamp_ns: 1, ..TaskStatus::default() };
         status.set_state(TaskState::Pending);
         let mut waits = Task { waits_for: "db is to come first".to_owned(), spec: of_nginx(), ..Task::default() };
         waits.set_desired_state(TaskState::Running);
         waits.status = Some(status.clone());
-        let told = to_task_line(&waits);
+        let line = to_task_line(&waits);
         assert_eq!(
-            (told.state, told.desired, told.since, &*told.trouble),
+            (line.state, line.desired, line.since, &*line.trouble),
             ("pending", "running", 5, "db is to come first")
         );
         let err = "no suitable node".to_owned();

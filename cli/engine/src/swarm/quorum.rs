@@ -14,20 +14,20 @@ use crate::time::timestamp;
 pub struct Quorum {
     /// This node.
     pub own: Manager,
-    /// The others.
+    /// The other managers.
     pub others: Vec<Manager>,
 }
 
 /// A manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manager {
-    /// Its node.
+    /// The manager's node ID.
     pub node_id: String,
     /// The node's host name, or its id where that is not known.
     pub name: String,
     /// `HOST:PORT`.
     pub address: String,
-    /// Why it does not answer; `None` if it does.
+    /// Why the manager does not respond; `None` if it does.
     pub silence: Option<String>,
     /// Whether it is the Raft leader.
     pub leads: bool,
@@ -53,14 +53,14 @@ impl From<LogPosition> for Entry {
 }
 
 impl From<ManagerPosition> for Manager {
-    fn from(told: ManagerPosition) -> Self {
+    fn from(position: ManagerPosition) -> Self {
         Self {
-            name: if told.hostname.is_empty() { told.node_id.clone() } else { told.hostname },
-            node_id: told.node_id,
-            address: told.addr,
-            silence: (!told.silence.is_empty()).then_some(told.silence),
-            leads: told.leads,
-            newest: told.newest.map(Entry::from),
+            name: if position.hostname.is_empty() { position.node_id.clone() } else { position.hostname },
+            node_id: position.node_id,
+            address: position.addr,
+            silence: (!position.silence.is_empty()).then_some(position.silence),
+            leads: position.leads,
+            newest: position.newest.map(Entry::from),
         }
     }
 }
@@ -107,7 +107,7 @@ impl Quorum {
     pub fn require_quorum_lost(&self) -> Result<()> {
         // This node takes some seconds to notice that it has lost its followers.
         let leader = self.others.iter().find(|manager| manager.leads);
-        let why = match leader {
+        let reason = match leader {
             Some(leader) => format!("{} leads it", leader.name),
             None if self.responding_count() >= self.majority_size() => {
                 format!("{} of {} managers answer", self.responding_count(), self.count())
@@ -115,7 +115,7 @@ impl Quorum {
             None => return self.require_no_refusal(),
         };
         Err(Error::conflict(format!(
-            "the swarm has not lost its managers: {why}. Use --force to go on with this one alone all the same."
+            "the swarm has not lost its managers: {reason}. Use --force to go on with this one alone all the same."
         )))
     }
 
@@ -142,9 +142,10 @@ impl Engine {
         }
         let agent = Agent::connect_or_spawn(self, program).await?;
         let mut managers = agent.client.quorum(QuorumRequest {}).await?.managers.into_iter().map(Manager::from);
-        let own = managers.next();
-        let own = own.ok_or_else(|| Error::new(ErrorKind::Internal, "the agent returned an empty list of managers"))?;
-        Ok(Quorum { own, others: managers.collect() })
+        let local = managers.next();
+        let local =
+            local.ok_or_else(|| Error::new(ErrorKind::Internal, "the agent returned an empty list of managers"))?;
+        Ok(Quorum { own: local, others: managers.collect() })
     }
 }
 
@@ -153,41 +154,45 @@ impl Engine {
 mod tests {
     use super::*;
 
-    fn manager(name: &str, silence: &str, leads: bool, newest: Option<(u64, u64)>) -> Manager {
+    fn manager(name: &str, silence: &str, is_leader: bool, newest: Option<(u64, u64)>) -> Manager {
         let newest = newest.map(|(term, index)| LogPosition { term, index, ..LogPosition::default() });
         let (hostname, silence) = (name.to_owned(), silence.to_owned());
-        ManagerPosition { hostname, silence, leads, newest, ..ManagerPosition::default() }.into()
+        ManagerPosition { hostname, silence, leads: is_leader, newest, ..ManagerPosition::default() }.into()
     }
 
     #[test]
-    fn who_is_left_decides_whether_there_is_something_to_recover() {
-        let gone = || manager("gone", "refused", false, None);
-        let here = |leads| manager("own", "", leads, Some((2, 9)));
-        let refused = |own, others: &[Manager]| {
-            let quorum = Quorum { own, others: others.to_vec() };
+    fn swarm_recovery_requires_lost_quorum() {
+        let offline = || manager("gone", "refused", false, None);
+        let local_manager = |is_leader| manager("own", "", is_leader, Some((2, 9)));
+        let refused = |local, others: &[Manager]| {
+            let quorum = Quorum { own: local, others: others.to_vec() };
             quorum.require_quorum_lost().err().map(|error| error.to_string())
         };
-        assert_eq!(refused(here(false), &[gone(), gone()]), None);
-        assert_eq!(refused(here(true), &[gone(), gone()]), None, "it only has not noticed yet");
+        assert_eq!(refused(local_manager(false), &[offline(), offline()]), None);
+        assert_eq!(refused(local_manager(true), &[offline(), offline()]), None, "it only has not noticed yet");
         assert_eq!(refused(manager("own", "no disk", false, None), &[]), None);
-        assert!(refused(here(true), &[]).unwrap().contains("1 of 1 managers answer"));
+        assert!(refused(local_manager(true), &[]).unwrap().contains("1 of 1 managers answer"));
         let other = manager("other", "", false, Some((2, 8)));
-        assert!(refused(here(false), &[other, gone()]).unwrap().contains("2 of 3 managers answer"));
+        assert!(refused(local_manager(false), &[other, offline()]).unwrap().contains("2 of 3 managers answer"));
         let leader = manager("other", "", true, Some((2, 8)));
-        assert!(refused(here(false), &[leader, gone(), gone(), gone()]).unwrap().contains("other leads it"));
+        assert!(
+            refused(local_manager(false), &[leader, offline(), offline(), offline()])
+                .unwrap()
+                .contains("other leads it")
+        );
     }
 
     #[test]
-    fn the_later_term_knows_more_than_the_longer_log() {
-        let own = manager("own", "", false, Some((2, 9)));
+    fn most_up_to_date_manager_is_chosen_by_term_before_log_index() {
+        let local = manager("own", "", false, Some((2, 9)));
         let newer = |others: &[Manager]| {
-            let quorum = Quorum { own: own.clone(), others: others.to_vec() };
+            let quorum = Quorum { own: local.clone(), others: others.to_vec() };
             quorum.more_up_to_date_manager().map(|manager| manager.name.clone())
         };
         let (shorter, longer) = (manager("a", "", false, Some((3, 4))), manager("b", "", false, Some((2, 10))));
-        let (same, silent) = (manager("c", "", false, Some((2, 9))), manager("d", "refused", false, None));
+        let (equal, silent) = (manager("c", "", false, Some((2, 9))), manager("d", "refused", false, None));
         assert_eq!(newer(&[longer.clone(), shorter, silent.clone()]), Some("a".to_owned()));
-        assert_eq!(newer(&[same.clone(), longer]), Some("b".to_owned()));
-        assert_eq!(newer(&[same, silent]), None);
+        assert_eq!(newer(&[equal.clone(), longer]), Some("b".to_owned()));
+        assert_eq!(newer(&[equal, silent]), None);
     }
 }

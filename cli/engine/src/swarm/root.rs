@@ -24,7 +24,7 @@ const MANAGER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The new root CA. A certificate and key are generated if none are given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NextRoot {
-    /// PEM.
+    /// The root certificate, in PEM.
     pub certificate: Option<String>,
     /// PEM, PKCS #8. Without it, an external CA does the signing.
     pub key: Option<String>,
@@ -38,20 +38,20 @@ pub struct NextRoot {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown protocol.
-pub(super) fn to_proto_external_cas(given: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
-    let authority = |given: &ExternalCa| {
-        if given.protocol != CFSSL {
-            return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", given.protocol)));
+pub(super) fn to_proto_external_cas(requested: &[ExternalCa], root: Option<&str>) -> Result<Vec<api::ExternalCa>> {
+    let authority = |requested: &ExternalCa| {
+        if requested.protocol != CFSSL {
+            return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", requested.protocol)));
         }
-        let root = if given.ca_cert.is_empty() { root.unwrap_or_default() } else { &given.ca_cert };
+        let root = if requested.ca_cert.is_empty() { root.unwrap_or_default() } else { &requested.ca_cert };
         Ok(api::ExternalCa {
             protocol: ExternalCaProtocol::Cfssl.into(),
-            url: given.url.clone(),
-            options: given.options.clone(),
+            url: requested.url.clone(),
+            options: requested.options.clone(),
             ca_cert: root.as_bytes().to_vec(),
         })
     };
-    given.iter().map(authority).collect()
+    requested.iter().map(authority).collect()
 }
 
 /// The progress of a root CA rotation.
@@ -76,21 +76,22 @@ impl Rotation {
     }
 
     fn from_nodes(root: &RootCa, nodes: &[Node]) -> Self {
-        let wanted = root.desired_node_authority();
-        let has = |node: &&Node| node.authority.as_ref().is_some_and(|authority| authority.signer == wanted.signer);
-        let follows = |node: &&Node| node.authority.as_ref() == Some(&wanted);
+        let desired = root.desired_node_authority();
+        let has_new_certificate =
+            |node: &&Node| node.authority.as_ref().is_some_and(|authority| authority.signer == desired.signer);
+        let is_up_to_date = |node: &&Node| node.authority.as_ref() == Some(&desired);
         let is_ready = |node: &&Node| node.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready);
         // Once the old root is gone, an absent node catches up when it returns, or must rejoin.
-        let is_awaited = |node: &&Node| root.next().is_some() || follows(node) || !is_down_or_never_seen(node);
+        let is_awaited = |node: &&Node| root.next().is_some() || is_up_to_date(node) || !is_down_or_never_seen(node);
         let nodes: Vec<&Node> = nodes.iter().filter(is_awaited).collect();
         let nodes = || nodes.iter().copied();
-        let missing = nodes().filter(|node| !follows(node) && !is_ready(node));
+        let missing = nodes().filter(|node| !is_up_to_date(node) && !is_ready(node));
         Self {
             digest: Digest::of(&root.signer().cert_pem).to_string(),
             nodes: nodes().count(),
-            certificates: nodes().filter(has).count(),
-            // While both are trusted, none has dropped the former one.
-            roots: if root.next().is_some() { 0 } else { nodes().filter(follows).count() },
+            certificates: nodes().filter(has_new_certificate).count(),
+            // While both roots are trusted, no node has dropped the old root.
+            roots: if root.next().is_some() { 0 } else { nodes().filter(is_up_to_date).count() },
             missing: missing.map(node_display_name).collect(),
         }
     }
@@ -112,10 +113,10 @@ fn node_display_name(node: &Node) -> String {
 }
 
 /// Docker's TLS status of a node, relative to the swarm's CA.
-pub fn tls_status(node: &docker::Node, wanted: &TlsInfo) -> &'static str {
+pub fn tls_status(node: &docker::Node, desired: &TlsInfo) -> &'static str {
     match &node.description.tls_info {
         None => "Unknown",
-        Some(info) if info == wanted => "Ready",
+        Some(info) if info == desired => "Ready",
         Some(_) => "Needs Rotation",
     }
 }
@@ -153,12 +154,12 @@ impl Swarm {
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         spec.node_cert_expiry_ns = next.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
-        if let Some(given) = &next.external_cas {
-            spec.external_cas = to_proto_external_cas(given, next.certificate.as_deref())?;
+        if let Some(requested) = &next.external_cas {
+            spec.external_cas = to_proto_external_cas(requested, next.certificate.as_deref())?;
         }
-        let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
-        let asked = RotateRoot { cert_pem: pem(&next.certificate), key_pem: pem(&next.key) };
-        self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(asked)).await?;
+        let pem = |requested: &Option<String>| requested.clone().unwrap_or_default().into_bytes();
+        let rotation = RotateRoot { cert_pem: pem(&next.certificate), key_pem: pem(&next.key) };
+        self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(rotation)).await?;
         Ok(())
     }
 
@@ -188,7 +189,7 @@ impl Swarm {
                 Err(error) if error.is_retryable() && Instant::now() < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
-                told => return told,
+                result => return result,
             }
         }
     }
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_count_as_they_follow() {
+    fn root_rotation_progress_counts_nodes_with_new_certificate_and_root() {
         let root = |digest: &str| RootCa { cert_digest: digest.into(), cert_pem: digest.into(), ..RootCa::default() };
         let rotation = RootRotation { next: Some(Box::new(root("b"))), ..RootRotation::default() };
         let both = RootCa { rotation: Some(Box::new(rotation)), ..root("a") };

@@ -54,7 +54,7 @@ pub struct ListedRoute {
     pub tls: String,
     /// When the certificate expires, if there is one.
     pub expires_at: Option<Timestamp>,
-    /// What is wrong with the route or its certificate; empty if nothing is.
+    /// The error of the route or its certificate; empty if there is none.
     pub error: String,
     /// It comes from Traefik's labels.
     pub from_labels: bool,

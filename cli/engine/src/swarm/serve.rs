@@ -58,7 +58,7 @@ pub struct AgentOptions {
     pub exit_when_idle: bool,
     /// Keep running after leaving a swarm, ready for the next one.
     pub stays: bool,
-    /// Where its metrics are served; `None`: nowhere.
+    /// Where the agent serves metrics; `None` disables them.
     pub metrics: Option<MetricsAddress>,
     /// Called once the agent accepts commands.
     pub started: Box<dyn FnOnce() + Send>,
@@ -113,9 +113,9 @@ impl Engine {
         binary: Option<Arc<AgentBinary>>,
         image_gc: Option<ImageGcPolicy>,
     ) -> Result<()> {
-        // Refused now rather than in the log.
+        // Validate now, so that the error reaches the caller instead of the log.
         AdvertisedState::default().apply_changes(&serving.advertised)?;
-        let measures = match &serving.metrics {
+        let agent_metrics = match &serving.metrics {
             Some(_) => AgentMetrics::with_container_metrics(),
             None => AgentMetrics::default(),
         };
@@ -127,7 +127,7 @@ impl Engine {
             Ok((runtime, executor))
         })
         .await?;
-        let (pulled, stirred) = (executor.pull_metrics(), executor.container_change_notifier());
+        let (pulled, container_changed) = (executor.pull_metrics(), executor.container_change_notifier());
         let stop = binary.as_ref().map(|binary| binary.restart.child_token()).unwrap_or_default();
         let firewall = FirewallMonitor::default();
         let engine = AgentEngine { engine: self.clone(), advertised: serving.advertised, firewall: firewall.clone() };
@@ -142,39 +142,41 @@ impl Engine {
             idle_exit: serving.exit_when_idle,
             stays: serving.stays,
             timing: serving.time_scale.map_or_else(Timing::default, Timing::scaled),
-            surroundings: AgentEnv { measures: measures.clone(), ..AgentEnv::system() }
+            surroundings: AgentEnv { measures: agent_metrics.clone(), ..AgentEnv::system() }
                 .with_liveness(liveness().clone()),
             vitals: Vitals::default(),
         };
-        let mut beside = tokio::task::JoinSet::new();
+        let mut background = tokio::task::JoinSet::new();
         if let Some(binary) = binary {
-            beside.spawn(binary.confirm_upgrade(config.vitals.clone()));
+            background.spawn(binary.confirm_upgrade(config.vitals.clone()));
         }
-        let (vitals, started) = (config.vitals.clone(), serving.started);
-        beside.spawn(async move {
-            vitals.wait_until_started().await;
+        let (health, started) = (config.vitals.clone(), serving.started);
+        background.spawn(async move {
+            health.wait_until_started().await;
             started();
         });
-        beside.spawn(log::rotate_periodically(log::agent_log_path(self)));
-        beside.spawn(liveness().watch("async runtime", pulse()));
-        beside.spawn(liveness().watch("firewall monitor", firewall.run(self.clone(), config.vitals.clone())));
-        beside.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
-        beside.spawn(crate::usage_history::record_periodically(runtime.clone()));
-        beside.spawn(start_waiting_containers(runtime.clone()));
-        beside.spawn(repair_networks_periodically(self.clone()));
-        beside
-            .spawn(liveness().watch("address lease reconciler", run_lease_reconciler(self.clone(), runtime, stirred)));
+        background.spawn(log::rotate_periodically(log::agent_log_path(self)));
+        background.spawn(liveness().watch("async runtime", pulse()));
+        background.spawn(liveness().watch("firewall monitor", firewall.run(self.clone(), config.vitals.clone())));
+        background.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
+        background.spawn(crate::usage_history::record_periodically(runtime.clone()));
+        background.spawn(start_waiting_containers(runtime.clone()));
+        background.spawn(repair_networks_periodically(self.clone()));
+        background.spawn(
+            liveness()
+                .watch("address lease reconciler", run_lease_reconciler(self.clone(), runtime, container_changed)),
+        );
         if let Some(collector) = collector {
-            beside.spawn(liveness().watch("image collector", collector));
+            background.spawn(liveness().watch("image collector", collector));
         }
         if let Some(address) = serving.metrics {
-            beside.spawn(metrics::serve_metrics(
+            background.spawn(metrics::serve_metrics(
                 address,
-                Metrics { vitals: config.vitals.clone(), measures, pulled, proxy: Some(proxy) },
+                Metrics { health: config.vitals.clone(), agent_metrics, pulled, proxy: Some(proxy) },
             ));
         }
         let ran = node::run_until_signal(config, stop).await;
-        beside.shutdown().await;
+        background.shutdown().await;
         Ok(ran?)
     }
 }
@@ -215,22 +217,22 @@ async fn start_waiting_containers(runtime: Runtime) {
 
 /// Repairs container networks after outside changes while the node is not in a swarm. In a swarm, the executor does.
 async fn repair_networks_periodically(engine: Engine) {
-    for turn in (0..FULL_CHECK_EVERY).cycle() {
+    for iteration in (0..FULL_CHECK_EVERY).cycle() {
         tokio::time::sleep(RULES_POLL_INTERVAL).await;
         if engine.is_in_swarm() {
             continue;
         }
         let engine = engine.clone();
-        let look = move || {
+        let check = move || {
             // Opening the runtime runs the same check as every command.
             let runtime = engine.runtime()?;
-            if turn == 0 {
+            if iteration == 0 {
                 runtime.restore_namespaces();
                 runtime.net().repair_if_damaged()?;
             }
             Ok(())
         };
-        if let Err(error) = run_blocking(look).await {
+        if let Err(error) = run_blocking(check).await {
             tracing::debug!(%error, "cannot check the networks of containers");
         }
     }

@@ -23,7 +23,7 @@ use crate::time::{rfc3339, timestamp};
 /// How long `info` waits for the swarm's settings.
 const INFO_SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The only name that docker lets a swarm have.
+/// The only swarm name that Docker allows.
 pub(super) const NAME: &str = "default";
 
 /// Raft settings that are configurable in Docker and fixed in skep, at Docker's defaults: log entries kept for slow
@@ -35,11 +35,11 @@ const HEARTBEAT_TICK: u32 = 1;
 /// The credentials that an update rotates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rotations {
-    /// The token of workers.
+    /// Rotate the worker join token.
     pub worker_token: bool,
-    /// The token of managers.
+    /// Rotate the manager join token.
     pub manager_token: bool,
-    /// The unlock key.
+    /// Rotate the unlock key.
     pub unlock_key: bool,
 }
 
@@ -57,12 +57,12 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`], [`ErrorKind::OutOfSequence`] for an older version.
-    pub async fn replace_spec(&self, version: u64, asked: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
-        validate_swarm_spec(asked)?;
-        let present = self.fetch_cluster_object().await?.spec.unwrap_or_default();
-        let rotate_root = requested_root_rotation(&asked.ca_config, present.force_rotate);
-        let keeps_lock = present.autolock && rotations.unlock_key;
-        let mut spec = merge_cluster_spec(present, asked)?;
+    pub async fn replace_spec(&self, version: u64, requested: &docker::SwarmSpec, rotations: Rotations) -> Result<()> {
+        validate_swarm_spec(requested)?;
+        let current = self.fetch_cluster_object().await?.spec.unwrap_or_default();
+        let rotate_root = requested_root_rotation(&requested.ca_config, current.force_rotate);
+        let keeps_lock = current.autolock && rotations.unlock_key;
+        let mut spec = merge_cluster_spec(current, requested)?;
         // docker-py rotates the key with an empty spec. A request for a new key never unlocks the swarm.
         spec.autolock |= keeps_lock;
         let request = UpdateClusterRequest {
@@ -103,23 +103,27 @@ impl Engine {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`], [`ErrorKind::NotSupported`].
-pub(super) fn validate_swarm_spec(asked: &docker::SwarmSpec) -> Result<()> {
-    reject_unknown_fields(&asked.other)?;
-    if !["", NAME].contains(&asked.name.as_deref().unwrap_or_default()) {
+pub(super) fn validate_swarm_spec(requested: &docker::SwarmSpec) -> Result<()> {
+    reject_unknown_fields(&requested.other)?;
+    if !["", NAME].contains(&requested.name.as_deref().unwrap_or_default()) {
         return Err(Error::bad_argument(format!("swarm spec must be named {NAME:?}")));
     }
-    check_certificate_expiry(asked.ca_config.node_cert_expiry)?;
-    parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?;
-    parse_placement_strategy(&asked.orchestration)?;
+    check_certificate_expiry(requested.ca_config.node_cert_expiry)?;
+    parse_default_log_driver(requested.task_defaults.log_driver.as_ref())?;
+    parse_placement_strategy(&requested.orchestration)?;
     let fixed = [
-        ("LogEntriesForSlowFollowers", asked.raft.log_entries_for_slow_followers.unwrap_or_default(), SLOW_FOLLOWERS),
-        ("ElectionTick", asked.raft.election_tick.into(), ELECTION_TICK.into()),
-        ("HeartbeatTick", asked.raft.heartbeat_tick.into(), HEARTBEAT_TICK.into()),
+        (
+            "LogEntriesForSlowFollowers",
+            requested.raft.log_entries_for_slow_followers.unwrap_or_default(),
+            SLOW_FOLLOWERS,
+        ),
+        ("ElectionTick", requested.raft.election_tick.into(), ELECTION_TICK.into()),
+        ("HeartbeatTick", requested.raft.heartbeat_tick.into(), HEARTBEAT_TICK.into()),
     ];
-    match fixed.into_iter().find(|(_, asked, told)| ![0, *told].contains(asked)) {
-        Some((name, asked, told)) => {
-            let words = format!("Raft.{name} cannot be {asked}: it is {told}, or left out");
-            Err(Error::new(ErrorKind::NotSupported, words))
+    match fixed.into_iter().find(|(_, requested, fixed_value)| ![0, *fixed_value].contains(requested)) {
+        Some((name, requested, fixed_value)) => {
+            let message = format!("Raft.{name} cannot be {requested}: it is {fixed_value}, or left out");
+            Err(Error::new(ErrorKind::NotSupported, message))
         }
         None => Ok(()),
     }
@@ -129,12 +133,12 @@ pub(super) fn validate_swarm_spec(asked: &docker::SwarmSpec) -> Result<()> {
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for a log configuration that no node supports.
-pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<LogDriver>> {
-    let is_said = |driver: &&Driver| {
+pub(super) fn parse_default_log_driver(requested: Option<&Driver>) -> Result<Option<LogDriver>> {
+    let is_specified = |driver: &&Driver| {
         driver.name.as_ref().is_some_and(|name| !name.is_empty())
             || driver.options.as_ref().is_some_and(|options| !options.is_empty())
     };
-    let Some(driver) = asked.filter(is_said).map(services::to_proto_log_driver) else { return Ok(None) };
+    let Some(driver) = requested.filter(is_specified).map(services::to_proto_log_driver) else { return Ok(None) };
     let task = TaskSpec { log_driver: Some(driver.clone()), ..TaskSpec::default() };
     skep_worker::validate_container_spec(&ServiceSpec { task: Some(task), ..ServiceSpec::default() })?;
     Ok(Some(driver))
@@ -144,41 +148,41 @@ pub(super) fn parse_default_log_driver(asked: Option<&Driver>) -> Result<Option<
 ///
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown strategy.
-pub(super) fn parse_placement_strategy(asked: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
-    asked.placement_strategy.as_deref().map(|word| PlacementStrategy::of_word(word).map(Into::into)).transpose()
+pub(super) fn parse_placement_strategy(requested: &docker::Orchestration) -> Result<Option<api::PlacementStrategy>> {
+    requested.placement_strategy.as_deref().map(|name| PlacementStrategy::of_word(name).map(Into::into)).transpose()
 }
 
-fn merge_cluster_spec(present: ClusterSpec, asked: &docker::SwarmSpec) -> Result<ClusterSpec> {
-    let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, .. } = asked;
+fn merge_cluster_spec(current: ClusterSpec, requested: &docker::SwarmSpec) -> Result<ClusterSpec> {
+    let docker::SwarmSpec { orchestration, raft, dispatcher, ca_config, .. } = requested;
     let mut spec = ClusterSpec {
-        task_history_limit: orchestration.task_history_retention_limit.or(present.task_history_limit),
-        snapshot_interval: raft.snapshot_interval.unwrap_or(present.snapshot_interval),
-        max_snapshots: raft.keep_old_snapshots.unwrap_or(present.max_snapshots),
-        dispatcher_heartbeat_ns: dispatcher.heartbeat_period.unwrap_or(present.dispatcher_heartbeat_ns),
-        node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(present.node_cert_expiry_ns),
-        force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(present.force_rotate),
-        autolock: asked.encryption_config.auto_lock_managers,
-        default_volume_affinity: orchestration.default_volume_affinity.unwrap_or(present.default_volume_affinity),
+        task_history_limit: orchestration.task_history_retention_limit.or(current.task_history_limit),
+        snapshot_interval: raft.snapshot_interval.unwrap_or(current.snapshot_interval),
+        max_snapshots: raft.keep_old_snapshots.unwrap_or(current.max_snapshots),
+        dispatcher_heartbeat_ns: dispatcher.heartbeat_period.unwrap_or(current.dispatcher_heartbeat_ns),
+        node_cert_expiry_ns: ca_config.node_cert_expiry.unwrap_or(current.node_cert_expiry_ns),
+        force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(current.force_rotate),
+        autolock: requested.encryption_config.auto_lock_managers,
+        default_volume_affinity: orchestration.default_volume_affinity.unwrap_or(current.default_volume_affinity),
         external_cas: root::to_proto_external_cas(
             ca_config.external_cas.as_deref().unwrap_or_default(),
             ca_config.signing_ca_cert.as_deref(),
         )?,
-        log_driver: parse_default_log_driver(asked.task_defaults.log_driver.as_ref())?,
-        proxy: merge_proxy_spec(present.proxy, asked.proxy.as_ref())?,
-        ..present
+        log_driver: parse_default_log_driver(requested.task_defaults.log_driver.as_ref())?,
+        proxy: merge_proxy_spec(current.proxy, requested.proxy.as_ref())?,
+        ..current
     };
     if let Some(strategy) = parse_placement_strategy(orchestration)? {
         spec.set_placement_strategy(strategy);
     }
-    spec.annotations.get_or_insert_default().labels = asked.labels.clone().unwrap_or_default();
+    spec.annotations.get_or_insert_default().labels = requested.labels.clone().unwrap_or_default();
     Ok(spec)
 }
 
 /// The requested root CA rotation, if any. A `ForceRotate` other than 0 and `last` requests one.
-pub(super) fn requested_root_rotation(asked: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
-    let pem = |given: &Option<String>| given.clone().unwrap_or_default().into_bytes();
-    let next = RotateRoot { cert_pem: pem(&asked.signing_ca_cert), key_pem: pem(&asked.signing_ca_key) };
-    let is_forced = asked.force_rotate.is_some_and(|number| number != 0 && number != last);
+pub(super) fn requested_root_rotation(requested: &docker::CaConfig, last: u64) -> Option<RotateRoot> {
+    let pem = |text: &Option<String>| text.clone().unwrap_or_default().into_bytes();
+    let next = RotateRoot { cert_pem: pem(&requested.signing_ca_cert), key_pem: pem(&requested.signing_ca_key) };
+    let is_forced = requested.force_rotate.is_some_and(|number| number != 0 && number != last);
     (is_forced || next != RotateRoot::default()).then_some(next)
 }
 
@@ -244,8 +248,8 @@ mod tests {
 
     use super::*;
 
-    fn read(asked: Value) -> docker::SwarmSpec {
-        serde_json::from_value(asked).unwrap()
+    fn read(body: Value) -> docker::SwarmSpec {
+        serde_json::from_value(body).unwrap()
     }
 
     fn present() -> ClusterSpec {
@@ -264,69 +268,69 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_back_as_it_was_read_changes_nothing() {
-        let told = to_docker_swarm_spec(present());
-        validate_swarm_spec(&told).unwrap();
-        assert_eq!(merge_cluster_spec(present(), &told).unwrap(), present());
-        assert_eq!(requested_root_rotation(&told.ca_config, 0), None);
+    fn swarm_spec_written_back_unmodified_changes_nothing() {
+        let inspected = to_docker_swarm_spec(present());
+        validate_swarm_spec(&inspected).unwrap();
+        assert_eq!(merge_cluster_spec(present(), &inspected).unwrap(), present());
+        assert_eq!(requested_root_rotation(&inspected.ca_config, 0), None);
     }
 
     #[test]
-    fn a_swarm_is_told_as_docker_tells_it() {
+    fn swarm_inspect_json_has_same_keys_as_docker() {
         let recorded = include_str!("../../tests/fixtures/swarm-inspect.json");
         let recorded: Value = serde_json::from_str(recorded).unwrap();
-        let told = to_docker_swarm(Cluster { spec: Some(present()), ..Cluster::default() });
-        let told = serde_json::to_value(told).unwrap();
+        let inspected = to_docker_swarm(Cluster { spec: Some(present()), ..Cluster::default() });
+        let inspected = serde_json::to_value(inspected).unwrap();
         for part in ["", "/Spec", "/Spec/Raft", "/Spec/CAConfig", "/JoinTokens"] {
             let keys = |swarm: &Value| {
                 let fields = swarm.pointer(part).and_then(Value::as_object).unwrap();
                 fields.keys().cloned().collect::<Vec<_>>()
             };
-            assert_eq!(keys(&told), keys(&recorded), "{part}");
+            assert_eq!(keys(&inspected), keys(&recorded), "{part}");
         }
     }
 
     #[test]
-    fn numbers_that_are_left_out_stay() {
-        let asked = read(json!({"Labels": {"a": "b"}, "Orchestration": {"TaskHistoryRetentionLimit": 7}}));
-        let changed = merge_cluster_spec(present(), &asked).unwrap();
+    fn swarm_update_preserves_omitted_numeric_settings() {
+        let requested = read(json!({"Labels": {"a": "b"}, "Orchestration": {"TaskHistoryRetentionLimit": 7}}));
+        let changed = merge_cluster_spec(present(), &requested).unwrap();
         assert_eq!((changed.task_history_limit, changed.snapshot_interval, changed.autolock), (Some(7), 10_000, false));
         assert_eq!(changed.placement_strategy(), PlacementStrategy::Binpack);
         assert_eq!(changed.annotations.unwrap().labels.len(), 1);
     }
 
     #[test]
-    fn another_root_is_wished_for_by_a_number_or_by_itself() {
-        let asked = |config: Value| requested_root_rotation(&read(json!({ "CAConfig": config })).ca_config, 3);
-        assert_eq!(asked(json!({"ForceRotate": 3})), None);
-        assert_eq!(asked(json!({"ForceRotate": 1})), Some(RotateRoot::default()));
-        assert_eq!(asked(json!({"ForceRotate": 0})), None);
-        assert_eq!(asked(json!({"SigningCACert": "pem"})).unwrap().cert_pem, b"pem");
+    fn new_force_rotate_value_or_signing_cert_requests_root_rotation() {
+        let rotation = |config: Value| requested_root_rotation(&read(json!({ "CAConfig": config })).ca_config, 3);
+        assert_eq!(rotation(json!({"ForceRotate": 3})), None);
+        assert_eq!(rotation(json!({"ForceRotate": 1})), Some(RotateRoot::default()));
+        assert_eq!(rotation(json!({"ForceRotate": 0})), None);
+        assert_eq!(rotation(json!({"SigningCACert": "pem"})).unwrap().cert_pem, b"pem");
     }
 
     #[test]
-    fn what_cannot_be_set_is_refused_by_name() {
-        for (asked, words) in [
+    fn invalid_swarm_settings_are_rejected_by_name() {
+        for (body, expected) in [
             (json!({"Name": "mine"}), "swarm spec must be named \"default\""),
             (json!({"Raft": {"ElectionTick": 3}}), "Raft.ElectionTick cannot be 3: it is 10, or left out"),
             (json!({"TaskDefaults": {"LogDriver": {"Name": "nope"}}}), "logger: no log driver named 'nope'"),
             (json!({"Orchestration": {"PlacementStrategy": "pile"}}), "invalid placement strategy \"pile\""),
             (json!({"CAConfig": {"NodeCertExpiry": 1}}), "minimum certificate expiry time"),
         ] {
-            let error = validate_swarm_spec(&read(asked)).unwrap_err().to_string();
-            assert!(error.starts_with(words), "{error}");
+            let error = validate_swarm_spec(&read(body)).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 
     #[test]
-    fn the_number_that_forced_a_rotation_is_told_and_stays() {
+    fn force_rotate_value_is_reported_and_survives_later_updates() {
         let forced = merge_cluster_spec(present(), &read(json!({"CAConfig": {"ForceRotate": 3}}))).unwrap();
         let later = merge_cluster_spec(forced, &read(json!({"CAConfig": {"ForceRotate": 0}}))).unwrap();
         assert_eq!(to_docker_swarm_spec(later).ca_config.force_rotate, Some(3));
     }
 
     #[test]
-    fn default_volume_affinity_is_kept_unless_the_request_sets_it() {
+    fn default_volume_affinity_is_preserved_unless_request_sets_it() {
         let current = ClusterSpec { default_volume_affinity: true, ..ClusterSpec::default() };
         let mut request = to_docker_swarm_spec(current.clone());
         assert_eq!(request.orchestration.default_volume_affinity.take(), Some(true));

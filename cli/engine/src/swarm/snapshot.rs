@@ -19,7 +19,7 @@ use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// How long an agent may take to end.
+/// How long an agent may take to exit.
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The default path of the key that decrypts the snapshot at `path`.
@@ -32,17 +32,17 @@ pub fn key_path(path: &Path) -> PathBuf {
 /// A request to restore a swarm: the snapshot, and the addresses of its first manager.
 #[derive(Debug, Clone, Default)]
 pub struct Restore {
-    /// The saved state.
+    /// The snapshot file.
     pub file: PathBuf,
-    /// The file with its key.
+    /// The file that holds the snapshot's key.
     pub key: PathBuf,
     /// Leave the swarm that this node is in.
     pub force: bool,
     /// As for `swarm init`; chosen automatically if empty.
     pub listen_addr: String,
-    /// As above.
+    /// As for `swarm init`; chosen automatically if empty.
     pub advertise_addr: String,
-    /// As above.
+    /// As for `swarm init`; chosen automatically if empty.
     pub data_path_addr: String,
 }
 
@@ -126,8 +126,8 @@ impl Swarm {
             false => (backup::new_key(), true),
         };
         if key.len() != backup::new_key().len() {
-            let words = format!("{} exists and is not a snapshot key: name another file", key_path.display());
-            return Err(Error::bad_argument(words));
+            let message = format!("{} exists and is not a snapshot key: name another file", key_path.display());
+            return Err(Error::bad_argument(message));
         }
         let (content, description) = self.download_snapshot(&key).await?;
         if is_new {
@@ -199,7 +199,7 @@ impl Engine {
             non_empty(&restore.data_path_addr),
             &addresses::interfaces()?,
         )?;
-        // Its port may be the present agent's.
+        // Test only the IP address: the running agent may hold the port.
         if let Err(error) = TcpListener::bind((at.listen.ip(), 0)) {
             return Err(Error::bad_argument(format!("cannot listen on {}: {error}", at.listen)));
         }
@@ -239,8 +239,8 @@ impl Engine {
     async fn wait_for_agent_exit(&self) {
         let lock = skep_worker::agent_lock_path(&self.roots().root);
         let deadline = Instant::now() + AGENT_EXIT_TIMEOUT;
-        let is_there = || matches!(FileLock::try_exclusive(&lock), Ok(None));
-        while Instant::now() < deadline && is_there() && !self.has_idle_agent().await {
+        let is_running = || matches!(FileLock::try_exclusive(&lock), Ok(None));
+        while Instant::now() < deadline && is_running() && !self.has_idle_agent().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -248,14 +248,14 @@ impl Engine {
     /// Whether an agent is running outside a swarm, ready for the next one.
     async fn has_idle_agent(&self) -> bool {
         let Ok(client) = Client::connect(&node::socket_path(&self.roots().run_root)).await else { return false };
-        // There is nothing to unlock: only the answer counts.
-        let answer = client.unlock(UnlockRequest::default()).await;
-        answer.is_err_and(|error| error.kind() == ErrorKind::NotInSwarm)
+        // The request unlocks nothing; it only probes the agent's state.
+        let response = client.unlock(UnlockRequest::default()).await;
+        response.is_err_and(|error| error.kind() == ErrorKind::NotInSwarm)
     }
 
     /// Asks the agent to create a swarm. If that fails, an agent that was started for it is stopped.
     pub(super) async fn init_swarm_via_agent(&self, request: InitRequest, program: &AgentProgram) -> Result<Founded> {
-        // A saved state brings its own.
+        // A restored snapshot has its own autolock setting.
         let may_be_locked = request.restore.is_some() || request.spec.as_ref().is_some_and(|spec| spec.autolock);
         let agent = Agent::connect_or_spawn(self, program).await?;
         let outcome = agent.client.init(request).await;
@@ -263,10 +263,10 @@ impl Engine {
             self.wait_for_firewall().await;
         }
         match outcome {
-            Ok(answer) => Ok(Founded {
-                node_id: answer.node_id,
-                worker_token: answer.join_tokens.unwrap_or_default().worker,
-                manager_address: answer.manager_addr,
+            Ok(response) => Ok(Founded {
+                node_id: response.node_id,
+                worker_token: response.join_tokens.unwrap_or_default().worker,
+                manager_address: response.manager_addr,
                 unlock_key: if may_be_locked { self.swarm().await?.own_unlock_key().await? } else { None },
             }),
             Err(error) => {
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_lies_beside_its_file() {
+    fn snapshot_key_path_appends_key_extension() {
         assert_eq!(key_path(Path::new("/a/state.1")), Path::new("/a/state.1.key"));
     }
 }

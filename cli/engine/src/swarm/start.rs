@@ -21,13 +21,13 @@ use crate::error::{Error, Result};
 /// [`crate::dispatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentProgram {
-    /// Its file.
+    /// The path of the agent's binary.
     pub path: PathBuf,
-    /// How much it logs: a level of `--log-level`.
+    /// The agent's `--log-level`.
     pub log_level: String,
 }
 
-/// How long an agent may take until its socket answers.
+/// How long a starting agent may take to respond on its socket.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time between SIGTERM and SIGKILL.
@@ -42,14 +42,14 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// The running agent, or a new one.
+    /// Connects to the running agent, or starts a new one.
     pub(super) async fn connect_or_spawn(engine: &Engine, program: &AgentProgram) -> Result<Self> {
         let socket = node::socket_path(&engine.roots().run_root);
         if let Ok(client) = Client::connect(&socket).await {
             return Ok(Self { client, started: None });
         }
         let log = super::log::agent_log_path(engine);
-        let said_before = std::fs::metadata(&log).map_or(0, |metadata| metadata.len());
+        let log_offset = std::fs::metadata(&log).map_or(0, |metadata| metadata.len());
         let mut child = spawn_agent_process(engine, program, &log)?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -59,8 +59,8 @@ impl Agent {
             if let Some(status) =
                 child.try_wait().map_err(|failure| internal_error("cannot wait for the agent", &failure))?
             {
-                let words = read_last_log_lines(&log, said_before);
-                return Err(unavailable_error(format!("the swarm agent exited during startup ({status}): {words}")));
+                let log_tail = read_last_log_lines(&log, log_offset);
+                return Err(unavailable_error(format!("the swarm agent exited during startup ({status}): {log_tail}")));
             }
             if Instant::now() > deadline {
                 terminate_agent_process(&mut child).await;
@@ -81,7 +81,7 @@ impl Agent {
 }
 
 async fn terminate_agent_process(child: &mut Child) {
-    // None of one that has ended already.
+    // A child that has already exited has no PID.
     let Some(Ok(pid)) = child.id().map(i32::try_from) else { return };
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM).ok();
     if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
@@ -120,19 +120,19 @@ fn spawn_agent_process(engine: &Engine, agent: &AgentProgram, log: &Path) -> Res
         )
         .stderr(output)
         .current_dir("/")
-        // A group of its own: the terminal's Ctrl-C is not for it. It leaves the session by itself.
+        // A separate process group shields the agent from the terminal's Ctrl-C. The agent leaves the session itself.
         .process_group(0);
     tokio::process::Command::from(command)
         .spawn()
         .map_err(|failure| internal_error("cannot start the swarm agent", &failure))
 }
 
-fn internal_error(what: &str, failure: &std::io::Error) -> Error {
-    Error::new(ErrorKind::Internal, format!("{what}: {failure}"))
+fn internal_error(context: &str, failure: &std::io::Error) -> Error {
+    Error::new(ErrorKind::Internal, format!("{context}: {failure}"))
 }
 
-fn unavailable_error(words: String) -> Error {
-    Error::new(ErrorKind::Unavailable, words)
+fn unavailable_error(message: String) -> Error {
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 /// The last lines written after the first `skipped` bytes. A shorter log has been rotated, and is read from its start.

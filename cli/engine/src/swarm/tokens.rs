@@ -25,7 +25,7 @@ pub struct Token {
     pub role: Role,
     /// The token.
     pub token: String,
-    /// RFC 3339; `None`: it does not expire.
+    /// The expiry time in RFC 3339; `None` if the token does not expire.
     pub expires_at: Option<String>,
     /// The remaining number of uses; `None` means unlimited.
     pub uses_left: Option<u32>,
@@ -51,8 +51,8 @@ impl Swarm {
     pub async fn create_limited_token(&self, role: Role, limits: TokenLimits) -> Result<JoinInfo> {
         let role = if role == Role::Manager { NodeRole::Manager } else { NodeRole::Worker };
         let request = CreateJoinTokenRequest { role: role.into(), expires_ns: limits.expires_ns, uses: limits.uses };
-        let made = self.client().create_join_token(request).await?.token.unwrap_or_default();
-        Ok(JoinInfo { token: made.token, address: self.own_manager_address().await? })
+        let created = self.client().create_join_token(request).await?.token.unwrap_or_default();
+        Ok(JoinInfo { token: created.token, address: self.own_manager_address().await? })
     }
 
     /// The tokens with limits, the oldest first.

@@ -39,7 +39,7 @@ pub enum Rank {
     Leader,
 }
 
-/// What is done with a node.
+/// The upgrade action for a node.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// It already runs the release.
@@ -57,13 +57,13 @@ pub enum Action {
 pub struct Step {
     /// The node's id.
     pub node_id: String,
-    /// Its host name.
+    /// The node's host name.
     pub hostname: String,
     /// Its place in the order.
     pub rank: Rank,
     /// The version that it runs.
     pub version: String,
-    /// What is done with it.
+    /// The upgrade action for the node.
     pub action: Action,
 }
 
@@ -100,11 +100,11 @@ impl Swarm {
     pub async fn plan_upgrade_with_warnings(&self, release: &Release) -> Result<Plan> {
         let is_locked = self.fetch_cluster_object().await?.spec.is_some_and(|spec| spec.autolock);
         let nodes = stream::iter(self.list_nodes(&ListNodes::default()).await?);
-        let ask = |node: Node| async move {
+        let fetch_status = |node: Node| async move {
             let status = if is_node_ready(&node) { Some(self.fetch_settled_status(&node).await) } else { None };
             (node, status)
         };
-        let statuses: Vec<_> = nodes.map(ask).buffered(STATUS_CONCURRENCY).collect().await;
+        let statuses: Vec<_> = nodes.map(fetch_status).buffered(STATUS_CONCURRENCY).collect().await;
         let (mut binaries, mut plan) = (BTreeMap::new(), Plan::default());
         for (node, status) in statuses {
             let rank = node_upgrade_rank(&node);
@@ -120,7 +120,7 @@ impl Swarm {
                 ),
                 Some(Some((status, rollback))) => {
                     let binary = match binaries.entry(status.architecture.clone()) {
-                        Entry::Occupied(known) => known.into_mut(),
+                        Entry::Occupied(cached) => cached.into_mut(),
                         Entry::Vacant(new) => new.insert(release.binary(&status.architecture)?),
                     };
                     let action =
@@ -145,7 +145,8 @@ impl Swarm {
     /// not come back in time.
     pub async fn upgrade_node(&self, step: &Step, limit: Duration) -> Result<()> {
         let (Action::Install(binary) | Action::Restart(binary)) = &step.action else { return Ok(()) };
-        let late = |what: &str| Error::new(ErrorKind::Timeout, format!("{what} within {} s", limit.as_secs()));
+        let timeout_error =
+            |problem: &str| Error::new(ErrorKind::Timeout, format!("{problem} within {} s", limit.as_secs()));
         let status = self.fetch_upgrade_status(&step.node_id).await?;
         let (wait, remedy) = match status.is_some_and(|(_, rollback)| rollback != Rollback::Unsupported) {
             true => (
@@ -158,11 +159,11 @@ impl Swarm {
             // Also before the transfer, so that a refusal leaves no untried binary installed.
             self.require_quorum_without(step).await?;
             let sending = self.client().install_binary(&step.node_id, &binary.sha256, binary.content.clone());
-            timeout(limit, sending).await.map_err(|_| late("the binary was not transferred"))??;
+            timeout(limit, sending).await.map_err(|_| timeout_error("the binary was not transferred"))??;
         }
         self.require_quorum_without(step).await?;
         let restarting = self.client().restart_agent_within(&step.node_id, limit);
-        match timeout(wait, restarting).await.map_err(|_| late("it did not answer"))? {
+        match timeout(wait, restarting).await.map_err(|_| timeout_error("it did not answer"))? {
             // The agent may stop before its answer is out.
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             _ => {}
@@ -171,8 +172,11 @@ impl Swarm {
             Progress::Upgraded => Ok(()),
             Progress::RolledBack(message) => Err(Error::new(ErrorKind::Internal, message)),
             Progress::Waiting(state) => {
-                let late = late("it was not Ready with the new binary");
-                Err(Error::new(ErrorKind::Timeout, format!("{late}: {state}. Its containers keep running; {remedy}")))
+                let timeout_error = timeout_error("it was not Ready with the new binary");
+                Err(Error::new(
+                    ErrorKind::Timeout,
+                    format!("{timeout_error}: {state}. Its containers keep running; {remedy}"),
+                ))
             }
         }
     }
@@ -250,8 +254,8 @@ impl Swarm {
         }
         let managers = self.client().quorum(QuorumRequest {}).await?.managers;
         let others = managers.iter().filter(|manager| manager.node_id != step.node_id);
-        let (answering, silent): (Vec<_>, Vec<_>) = others.partition(|manager| manager.silence.is_empty());
-        if silent.is_empty() || answering.len() * 2 > managers.len() {
+        let (reachable, silent): (Vec<_>, Vec<_>) = others.partition(|manager| manager.silence.is_empty());
+        if silent.is_empty() || reachable.len() * 2 > managers.len() {
             return Ok(());
         }
         let silent: Vec<&str> = silent.iter().map(|manager| manager.hostname.as_str()).collect();
@@ -315,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_action_follows_from_what_a_node_runs_and_has_installed() {
+    fn upgrade_action_depends_on_running_and_installed_binary() {
         let binary = Binary { content: bytes::Bytes::new(), sha256: "new".into() };
         let action = |version: &str, running: &str, installed: &str, is_packaged, needs_unlock| {
             let (version, running_sha256, installed_sha256) = (version.into(), running.into(), installed.into());

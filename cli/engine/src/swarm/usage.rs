@@ -28,7 +28,7 @@ pub struct TasksUsage {
     pub id: String,
     /// The service's name, or the node's host name.
     pub name: String,
-    /// Tasks that run.
+    /// The number of running tasks.
     pub running: u64,
     /// How many of them have measurements; a node takes two seconds to report one.
     pub measured: u64,
@@ -77,14 +77,14 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`].
-    pub async fn watch_usage(&self, of: UsageOf, names: &[String]) -> Result<Usages> {
-        let (scope, refs) = match of {
+    pub async fn watch_usage(&self, subject: UsageOf, names: &[String]) -> Result<Usages> {
+        let (scope, refs) = match subject {
             UsageOf::Services => (UsageScope::Services, names.to_vec()),
             UsageOf::Nodes => (UsageScope::Nodes, self.resolve_self_node_names(names).await?),
         };
         let request = WatchUsageRequest { scope: scope.into(), refs };
-        let answers = self.client().watch_usage(request.clone()).await?;
-        let watching = UsageStream { client: self.client().clone(), request, answers };
+        let responses = self.client().watch_usage(request.clone()).await?;
+        let watching = UsageStream { client: self.client().clone(), request, responses };
         Ok(stream::try_unfold(watching, UsageStream::next_usage_sample).boxed())
     }
 }
@@ -93,16 +93,18 @@ struct UsageStream {
     client: Client,
     /// Sent again to the next leader if the current one is lost.
     request: WatchUsageRequest,
-    answers: Answers<WatchUsageResponse>,
+    responses: Answers<WatchUsageResponse>,
 }
 
 impl UsageStream {
     async fn next_usage_sample(mut self) -> Result<Option<(Vec<TasksUsage>, Self)>> {
         loop {
-            match self.answers.next().await {
-                Some(Ok(answer)) => return Ok(Some((answer.sums.into_iter().map(TasksUsage::from).collect(), self))),
+            match self.responses.next().await {
+                Some(Ok(response)) => {
+                    return Ok(Some((response.sums.into_iter().map(TasksUsage::from).collect(), self)));
+                }
                 Some(Err(error)) if error.is_retryable() => {
-                    self.answers = retry_request(error, || self.client.watch_usage(self.request.clone())).await?;
+                    self.responses = retry_request(error, || self.client.watch_usage(self.request.clone())).await?;
                 }
                 Some(Err(error)) => return Err(error.into()),
                 None => return Ok(None),

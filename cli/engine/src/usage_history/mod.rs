@@ -26,7 +26,7 @@ use crate::maintenance::{Request, await_unless_down};
 /// The time between two samples, and between two points.
 const STEP_MS: i64 = 60_000;
 const POINT_COUNT: u16 = 24 * 60;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whose history to fetch, by name or ID.
 #[derive(Debug, Clone, Copy)]
@@ -73,7 +73,7 @@ pub struct UsagePoint {
 pub struct MissingNode {
     /// Its ID.
     pub node_id: String,
-    /// Its host name.
+    /// The node's host name.
     pub hostname: String,
     /// The cause, which does not repeat the name.
     pub error: String,
@@ -84,9 +84,9 @@ impl Engine {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], [`crate::ErrorKind::NotAManager`]. A node that fails is named in the result.
-    pub async fn usage_history(&self, of: HistoryOf<'_>) -> Result<UsageHistory> {
+    pub async fn usage_history(&self, subject: HistoryOf<'_>) -> Result<UsageHistory> {
         let swarm = &self.swarm().await?;
-        let (node, service_id) = match of {
+        let (node, service_id) = match subject {
             HistoryOf::Node(name) => (Some(swarm.node(name).await?), None),
             HistoryOf::Service(name) => (None, Some(swarm.service(name).await?.id)),
         };
@@ -96,20 +96,20 @@ impl Engine {
             // An age means the same on every node, whatever its clock says.
             let end_age_ms = u32::try_from(end.elapsed().as_millis()).unwrap_or(u32::MAX);
             let request = Request::UsageHistory { service_id: service_id.clone(), end_age_ms };
-            let series = swarm.call_node::<NodeSeries>(node_id, &request, ANSWER_TIMEOUT).await;
+            let series = swarm.call_node::<NodeSeries>(node_id, &request, RESPONSE_TIMEOUT).await;
             series.map(|series| sum.lock().unwrap_or_else(PoisonError::into_inner).add(&series))
         };
-        let answers = match node {
+        let responses = match node {
             Some(node) => {
-                let answer = fetch(node.id.clone());
-                vec![await_unless_down(node, answer).await]
+                let response = fetch(node.id.clone());
+                vec![await_unless_down(node, response).await]
             }
             // Tasks that the managers have forgotten may have run on any node.
             None => swarm.for_each_node(fetch).await?,
         };
-        let missing = answers.into_iter().filter_map(|answer| {
-            let error = chain_of(&answer.result.err()?);
-            Some(MissingNode { node_id: answer.node_id, hostname: answer.hostname, error })
+        let missing = responses.into_iter().filter_map(|response| {
+            let error = chain_of(&response.result.err()?);
+            Some(MissingNode { node_id: response.node_id, hostname: response.hostname, error })
         });
         let points = sum.lock().unwrap_or_else(PoisonError::into_inner).points();
         let start_ms = end_ms - i64::from(POINT_COUNT - 1) * STEP_MS;

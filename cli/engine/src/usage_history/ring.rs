@@ -1,4 +1,4 @@
-//! A node's samples on disk: numbered files of JSON lines, each for an hour. No clock decides what is dropped.
+//! A node's samples on disk: numbered JSON Lines files of one hour each. Retention does not depend on any clock.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -56,7 +56,7 @@ impl Ring {
         serde_json::to_writer(&mut line, sample)?;
         let numbers = self.file_numbers()?;
         let number = match numbers.last() {
-            Some(&last) if self.has_room(last, line.len() as u64)? => last,
+            Some(&last) if self.has_capacity(last, line.len() as u64)? => last,
             last => {
                 numbers.iter().rev().skip(FILES_MAX - 1).try_for_each(|old| fs::remove_file(self.path(*old)))?;
                 last.map_or(0, |last| last.saturating_add(1))
@@ -70,7 +70,7 @@ impl Ring {
         self.file_numbers()?.into_iter().try_for_each(|number| self.read_file(number, &mut visit))
     }
 
-    fn has_room(&self, number: u64, bytes: u64) -> io::Result<bool> {
+    fn has_capacity(&self, number: u64, bytes: u64) -> io::Result<bool> {
         let mut span_ms = 0;
         self.read_file(number, |sample| span_ms += u64::from(sample.span_ms))?;
         Ok(span_ms < FILE_SPAN_MS && fs::metadata(self.path(number))?.len() + bytes <= FILE_BYTES_MAX)

@@ -58,7 +58,8 @@ pub(super) fn read_series(
     Ok((0..POINT_COUNT).filter_map(point).collect())
 }
 
-/// The newest first. Ages come from the uptime, which no clock step changes. The wall clock only tells when an earlier boot ended.
+/// Returns the newest interval first. Ages come from the uptime, which clock steps do not affect. The wall clock only determines when an
+/// earlier boot ended.
 fn read_intervals(ring: &Ring, service_id: Option<&str>, now: &Moment) -> io::Result<Vec<Interval>> {
     let mut samples = Vec::new();
     ring.read(|sample| {

@@ -44,7 +44,7 @@ enum ContainerChange {
 
 /// The state of a lease's container.
 enum LeaseState {
-    /// It is gone, or has left the network.
+    /// The container was removed or has left the network.
     Gone,
     /// It exists, in this state.
     There(AttachmentUpdate),
@@ -56,32 +56,32 @@ enum LeaseState {
 /// The update for the swarm, and the time of the lease: a renewed lease needs the update again.
 type AttachmentUpdate = (UpdateAttachmentRequest, SystemTime);
 
-/// Reconciles leases for the life of the agent. `stirred` is notified whenever containers may have been added or
+/// Reconciles leases for the life of the agent. `changed` is notified whenever containers may have been added or
 /// removed.
-pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, stirred: Arc<Notify>) {
-    let (mut changes, mut told, mut next) =
+pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, changed: Arc<Notify>) {
+    let (mut changes, mut reported, mut next) =
         (watch_container_changes(&runtime).await, BTreeMap::new(), Instant::now() + RESCAN_DELAY);
     loop {
         // Cancel safe: a change is either taken or still in the stream.
-        let only = tokio::select! {
+        let container_filter = tokio::select! {
             () = sleep_until(next) => None,
             Some(change) = changes.next() => match change {
                 ContainerChange::Other(container) => Some(container),
                 // Delayed, so that a container that restarts at once never disappears from other nodes.
                 ContainerChange::Ended => {
-                    stirred.notify_one();
+                    changed.notify_one();
                     next = next.min(Instant::now() + RESCAN_DELAY);
                     continue;
                 }
             },
         };
-        stirred.notify_one();
-        if only.is_none() {
+        changed.notify_one();
+        if container_filter.is_none() {
             next = Instant::now() + SCAN_INTERVAL;
         }
-        if let Err(error) = reconcile_leases(&engine, &runtime, only, &mut told).await {
+        if let Err(error) = reconcile_leases(&engine, &runtime, container_filter, &mut reported).await {
             tracing::debug!(error = chain_of(&error), "cannot report containers to the swarm; will retry");
-            // An agent that joins is there before the swarm.
+            // During a join, the agent runs before the node is in the swarm.
             if error.kind().is_retryable() || error.kind() == ErrorKind::NotInSwarm {
                 next = next.min(Instant::now() + RESCAN_DELAY);
             }
@@ -114,31 +114,34 @@ async fn watch_container_changes(runtime: &Runtime) -> BoxStream<'static, Contai
     events.fuse().boxed()
 }
 
-/// Reports changes to the swarm, for all containers or `only` one.
+/// Reports changes to the swarm, for all containers or `container_filter` one.
 async fn reconcile_leases(
     engine: &Engine,
     runtime: &Runtime,
-    only: Option<String>,
-    told: &mut BTreeMap<Lease, AttachmentUpdate>,
+    container_filter: Option<String>,
+    reported: &mut BTreeMap<Lease, AttachmentUpdate>,
 ) -> Result<()> {
-    let (markers, records, container) = (leases_directory(engine), runtime.clone(), only.clone());
-    let fates = run_blocking(move || Ok(scan_leases(&markers, &records, container.as_deref()))).await?;
-    told.retain(|lease, _| fates.contains_key(lease) || only.as_ref().is_some_and(|only| *only != lease.container));
+    let (markers, records, container) = (leases_directory(engine), runtime.clone(), container_filter.clone());
+    let states = run_blocking(move || Ok(scan_leases(&markers, &records, container.as_deref()))).await?;
+    reported.retain(|lease, _| {
+        states.contains_key(lease)
+            || container_filter.as_ref().is_some_and(|container_filter| *container_filter != lease.container)
+    });
     let mut outcome = Ok(());
-    for (lease, fate) in fates {
-        let done = match fate {
+    for (lease, state) in states {
+        let done = match state {
             LeaseState::Gone => engine.try_release_leases(&[lease]).await,
-            LeaseState::Forgotten(news, address) => {
-                told.remove(&lease);
-                let lent = reacquire_lease(engine, runtime, news, address).await;
-                release_if_detached(engine, runtime, lease).await.and(lent)
+            LeaseState::Forgotten(update, address) => {
+                reported.remove(&lease);
+                let reacquired = reacquire_lease(engine, runtime, update, address).await;
+                release_if_detached(engine, runtime, lease).await.and(reacquired)
             }
-            LeaseState::There(news) if told.get(&lease) == Some(&news) => continue,
-            LeaseState::There(news) => {
+            LeaseState::There(update) if reported.get(&lease) == Some(&update) => continue,
+            LeaseState::There(update) => {
                 // Without a response, it is unknown whether the managers have the old or the new state.
-                told.remove(&lease);
-                let answer = engine.connect_to_local_agent().await?.update_attachment(news.0.clone()).await;
-                answer.map(|_| drop(told.insert(lease, news))).map_err(Into::into)
+                reported.remove(&lease);
+                let response = engine.connect_to_local_agent().await?.update_attachment(update.0.clone()).await;
+                response.map(|_| drop(reported.insert(lease, update))).map_err(Into::into)
             }
         };
         match done {
@@ -153,36 +156,36 @@ async fn reconcile_leases(
 async fn reacquire_lease(
     engine: &Engine,
     runtime: &Runtime,
-    news: UpdateAttachmentRequest,
-    had: Option<Ipv4Addr>,
+    update: UpdateAttachmentRequest,
+    previous_address: Option<Ipv4Addr>,
 ) -> Result<()> {
     let (client, container, network) =
-        (engine.connect_to_local_agent().await?, news.container_id.clone(), news.network_id.clone());
+        (engine.connect_to_local_agent().await?, update.container_id.clone(), update.network_id.clone());
     let request = |address: String| CreateAttachmentRequest {
         network_ref: network.clone(),
         node_id: String::new(),
         container_id: container.clone(),
-        container_name: news.container_name.clone(),
-        aliases: news.aliases.clone(),
+        container_name: update.container_name.clone(),
+        aliases: update.aliases.clone(),
         address,
     };
-    let Some(had) = had else {
-        let known = client.create_attachment(request(String::new())).await?.attachment;
-        if known.is_none_or(|known| differs_from_attachment(&news, &known)) {
-            client.update_attachment(news).await?;
+    let Some(previous_address) = previous_address else {
+        let existing = client.create_attachment(request(String::new())).await?.attachment;
+        if existing.is_none_or(|existing| differs_from_attachment(&update, &existing)) {
+            client.update_attachment(update).await?;
         }
         return Ok(());
     };
-    let answer = match client.create_attachment(request(had.to_string())).await {
+    let response = match client.create_attachment(request(previous_address.to_string())).await {
         Err(error) if error.kind() == ErrorKind::Conflict => {
-            tracing::warn!(container.id = container, address = %had, "the container's address has been taken; allocating a new one");
+            tracing::warn!(container.id = container, address = %previous_address, "the container's address has been taken; allocating a new one");
             client.create_attachment(request(String::new())).await?
         }
-        answer => answer?,
+        response => response?,
     };
-    client.update_attachment(news).await?;
-    let address = parse_leased_address(&answer)?;
-    if address != had {
+    client.update_attachment(update).await?;
+    let address = parse_leased_address(&response)?;
+    if address != previous_address {
         wait_for_overlay(runtime.net(), &container, &network, address, None).await?;
         let runtime = runtime.clone();
         run_blocking(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
@@ -190,8 +193,10 @@ async fn reacquire_lease(
     Ok(())
 }
 
-fn differs_from_attachment(news: &UpdateAttachmentRequest, known: &Attachment) -> bool {
-    news.container_name != known.container_name || news.aliases != known.aliases || news.resting != known.resting
+fn differs_from_attachment(update: &UpdateAttachmentRequest, existing: &Attachment) -> bool {
+    update.container_name != existing.container_name
+        || update.aliases != existing.aliases
+        || update.resting != existing.resting
 }
 
 /// Releases the lease if the container left meanwhile: its own release may have come before the new lease. Its record
@@ -211,7 +216,7 @@ async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -
     engine.try_release_leases(&[lease]).await
 }
 
-/// A marker from the future is dated anew. Its address would otherwise stay leased until the clock has caught up.
+/// Resets a marker's modification time if it is in the future. The address would otherwise stay leased until the clock caught up.
 fn marker_age(path: &Path, modified: SystemTime) -> Duration {
     modified.elapsed().unwrap_or_else(|_| {
         // The next scan tries again.
@@ -221,17 +226,19 @@ fn marker_age(path: &Path, modified: SystemTime) -> Duration {
 }
 
 /// The state of each lease, except those whose container is still being created.
-fn scan_leases(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMap<Lease, LeaseState> {
-    let fate = |entry: std::fs::DirEntry| {
+fn scan_leases(markers: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
+    let lease_state = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        let (container, network) = name.split_once('.').filter(|(id, _)| only.is_none_or(|only| only == *id))?;
-        let lent = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
-        let age = marker_age(&entry.path(), lent);
-        let is_begun = only.is_some() || age > SCAN_INTERVAL;
-        let fate = match runtime.record(container) {
+        let (container, network) = name
+            .split_once('.')
+            .filter(|(id, _)| container_filter.is_none_or(|container_filter| container_filter == *id))?;
+        let leased_at = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
+        let age = marker_age(&entry.path(), leased_at);
+        let is_past_creation = container_filter.is_some() || age > SCAN_INTERVAL;
+        let lease_state = match runtime.record(container) {
             Ok((record, state)) => match find_swarm_endpoint(&record, network) {
-                Some(endpoint) if is_begun || state.started_at.is_some() => {
-                    let news = UpdateAttachmentRequest {
+                Some(endpoint) if is_past_creation || state.started_at.is_some() => {
+                    let update = UpdateAttachmentRequest {
                         container_id: record.id.clone(),
                         network_id: endpoint.network.clone(),
                         container_name: record.name.clone(),
@@ -243,26 +250,26 @@ fn scan_leases(markers: &Path, runtime: &Runtime, only: Option<&str>) -> BTreeMa
                         ),
                         resting: !state.status.is_active(),
                     };
-                    let is_lent = |address: &Ipv4Addr| {
+                    let is_leased = |address: &Ipv4Addr| {
                         NetworkId::new(&endpoint.network)
                             .and_then(|id| runtime.net().is_address_leased(&id, *address, short_id(container)))
                             .unwrap_or(true)
                     };
-                    match endpoint.address.filter(|address| !is_lent(address)) {
-                        _ if !endpoint.overlay => LeaseState::Forgotten(news, None),
-                        Some(address) => LeaseState::Forgotten(news, Some(address)),
-                        None => LeaseState::There((news, lent)),
+                    match endpoint.address.filter(|address| !is_leased(address)) {
+                        _ if !endpoint.overlay => LeaseState::Forgotten(update, None),
+                        Some(address) => LeaseState::Forgotten(update, Some(address)),
+                        None => LeaseState::There((update, leased_at)),
                     }
                 }
                 None if age > SCAN_INTERVAL + NETWORK_READY_TIMEOUT => LeaseState::Gone,
                 _ => return None,
             },
-            Err(error) if error.is_not_found() && is_begun => LeaseState::Gone,
+            Err(error) if error.is_not_found() && is_past_creation => LeaseState::Gone,
             Err(_) => return None,
         };
-        Some((Lease { container: container.to_owned(), network: network.to_owned() }, fate))
+        Some((Lease { container: container.to_owned(), network: network.to_owned() }, lease_state))
     };
-    std::fs::read_dir(markers).into_iter().flatten().flatten().filter_map(fate).collect()
+    std::fs::read_dir(markers).into_iter().flatten().flatten().filter_map(lease_state).collect()
 }
 
 #[cfg(test)]
@@ -280,12 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn what_the_swarm_has_answered_is_no_news_to_it() {
-        let news = UpdateAttachmentRequest { container_name: "a".into(), ..UpdateAttachmentRequest::default() };
-        let known = Attachment { container_name: "a".into(), ..Attachment::default() };
-        assert!(!differs_from_attachment(&news, &known));
-        assert!(differs_from_attachment(&news, &Attachment { container_name: "b".into(), ..known.clone() }));
-        assert!(differs_from_attachment(&news, &Attachment { aliases: vec!["b".into()], ..known.clone() }));
-        assert!(differs_from_attachment(&news, &Attachment { resting: true, ..known }));
+    fn attachment_needs_update_only_if_name_aliases_or_run_state_differ() {
+        let update = UpdateAttachmentRequest { container_name: "a".into(), ..UpdateAttachmentRequest::default() };
+        let existing = Attachment { container_name: "a".into(), ..Attachment::default() };
+        assert!(!differs_from_attachment(&update, &existing));
+        assert!(differs_from_attachment(&update, &Attachment { container_name: "b".into(), ..existing.clone() }));
+        assert!(differs_from_attachment(&update, &Attachment { aliases: vec!["b".into()], ..existing.clone() }));
+        assert!(differs_from_attachment(&update, &Attachment { resting: true, ..existing }));
     }
 }

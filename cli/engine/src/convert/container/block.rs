@@ -55,11 +55,12 @@ fn throttle_lists_by_kind(resources: &Resources) -> [(BlockLimitKind, &Maybe<Vec
 /// The block I/O limits as `inspect` shows them, omitting unset ones.
 pub(crate) fn to_docker_resources(limits: &[BlockLimit]) -> Resources {
     let path = |limit: &BlockLimit| limit.device.to_string_lossy().into_owned();
-    let of = |kind| limits.iter().filter(move |limit| limit.kind == kind);
-    let weights = of(BlockLimitKind::Weight)
+    let of_kind = |kind| limits.iter().filter(move |limit| limit.kind == kind);
+    let weights = of_kind(BlockLimitKind::Weight)
         .map(|limit| WeightDevice { path: path(limit), weight: u16::try_from(limit.value).unwrap_or(u16::MAX) });
-    let rates =
-        |kind| omit_if_empty(of(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect());
+    let rates = |kind| {
+        omit_if_empty(of_kind(kind).map(|limit| ThrottleDevice { path: path(limit), rate: limit.value }).collect())
+    };
     Resources {
         blkio_weight_device: omit_if_empty(weights.collect()),
         blkio_device_read_bps: rates(BlockLimitKind::ReadBytes),
@@ -80,26 +81,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_of_a_device_is_shown() {
+    fn block_device_limits_round_trip_and_low_weight_is_rejected() {
         let disk = |rate| ThrottleDevice { path: "/dev/sda".to_owned(), rate };
-        let asked = Resources {
+        let resources = Resources {
             blkio_weight_device: Some(Some(vec![WeightDevice { path: "/dev/sda".to_owned(), weight: 500 }])),
             blkio_device_read_bps: Some(Some(vec![disk(1 << 20)])),
             blkio_device_write_iops: Some(Some(vec![disk(7)])),
             ..Resources::default()
         };
-        assert_eq!(to_docker_resources(&parse_block_device_limits(&asked).unwrap()), asked);
+        assert_eq!(to_docker_resources(&parse_block_device_limits(&resources).unwrap()), resources);
         let light = Some(Some(vec![WeightDevice { path: "/dev/sda".to_owned(), weight: 5 }]));
         assert!(parse_block_device_limits(&Resources { blkio_weight_device: light, ..Resources::default() }).is_err());
     }
 
     #[test]
-    fn only_an_empty_list_says_that_there_is_no_limit() {
-        let asked: Resources = serde_json::from_str(
+    fn only_empty_list_clears_block_device_limits() {
+        let resources: Resources = serde_json::from_str(
             r#"{"BlkioWeightDevice": [], "BlkioDeviceReadBps": null, "BlkioDeviceReadIOps": [{"Path": "/dev/sda", "Rate": 1}],
                 "BlkioDeviceWriteIOps": []}"#,
         )
         .unwrap();
-        assert_eq!(cleared_limit_kinds(&asked), [BlockLimitKind::Weight, BlockLimitKind::Writes]);
+        assert_eq!(cleared_limit_kinds(&resources), [BlockLimitKind::Weight, BlockLimitKind::Writes]);
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct ParsedConfig {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
 pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &CreateRequest) -> Result<ParsedConfig> {
-    let asked = &request.config;
+    let requested = &request.config;
     let host = request.host_config.clone().unwrap_or_default();
     // docker-py sends this field here as well as in `HostConfig`. Docker ignores it.
     request
@@ -40,32 +40,32 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let (network, endpoints) = networks::parse_network_mode_and_endpoints(request)?;
     let config = ContainerConfig {
-        image: asked.image.clone(),
+        image: requested.image.clone(),
         name: name.map(|name| name.strip_prefix('/').unwrap_or(name).to_owned()),
-        cmd: asked.cmd.clone().unwrap_or_default(),
-        entrypoint: asked.entrypoint.clone(),
-        env: asked.env.clone().unwrap_or_default(),
-        working_dir: mount_point::target(&asked.working_dir).or_else(|| text(&asked.working_dir)),
-        user: text(&asked.user),
-        hostname: text(&asked.hostname),
-        domainname: text(&asked.domainname),
-        tty: asked.tty,
+        cmd: requested.cmd.clone().unwrap_or_default(),
+        entrypoint: requested.entrypoint.clone(),
+        env: requested.env.clone().unwrap_or_default(),
+        working_dir: mount_point::target(&requested.working_dir).or_else(|| text(&requested.working_dir)),
+        user: text(&requested.user),
+        hostname: text(&requested.hostname),
+        domainname: text(&requested.domainname),
+        tty: requested.tty,
         terminal_size: host.console_size.filter(|[rows, _]| *rows > 0).map(|[rows, columns]| (rows, columns)),
-        stdin_open: asked.open_stdin,
-        stdin_once: asked.stdin_once,
-        attach_stdin: asked.attach_stdin,
-        attach_stdout: asked.attach_stdout,
-        attach_stderr: asked.attach_stderr,
-        labels: asked.labels.clone().unwrap_or_default(),
+        stdin_open: requested.open_stdin,
+        stdin_once: requested.stdin_once,
+        attach_stdin: requested.attach_stdin,
+        attach_stdout: requested.attach_stdout,
+        attach_stderr: requested.attach_stderr,
+        labels: requested.labels.clone().unwrap_or_default(),
         mounts: mounts::parse_requested_mounts(request)?,
         ports: host
             .port_bindings
             .as_ref()
             .map_or_else(|| Ok(Vec::new()), |ports| ports::resolve_port_bindings(net, ports))?,
-        exposed_ports: asked.exposed_ports.as_ref().map_or_else(|| Ok(Vec::new()), ports::expand_exposed_ports)?,
-        health: asked.healthcheck.as_ref().map(to_runtime_health_check),
-        stop_signal: asked.stop_signal.clone().filter(|signal| !signal.is_empty()),
-        stop_timeout: asked.stop_timeout,
+        exposed_ports: requested.exposed_ports.as_ref().map_or_else(|| Ok(Vec::new()), ports::expand_exposed_ports)?,
+        health: requested.healthcheck.as_ref().map(to_runtime_health_check),
+        stop_signal: requested.stop_signal.clone().filter(|signal| !signal.is_empty()),
+        stop_timeout: requested.stop_timeout,
         network,
         endpoints,
         ..parse_host_config(host)?
@@ -123,7 +123,7 @@ fn parse_host_config(host: HostConfig) -> Result<ContainerConfig> {
     })
 }
 
-/// Ports cannot be published where there is no network of the container's own.
+/// Ports cannot be published unless the container has its own network.
 fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
     let mut warnings = Vec::new();
     if config.network != NetworkMode::Endpoints && !config.ports.is_empty() {
@@ -139,8 +139,8 @@ fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
 fn reject_unsupported_fields(host: &HostConfig) -> Result<()> {
     reject_unknown_fields(&host.other)?;
     reject_if_set("Cgroup", &host.cgroup)?;
-    let unless = |name: &str, value: &Option<String>, usual: &[&str]| {
-        reject_if_set(name, &value.as_deref().filter(|value| !usual.contains(value)))
+    let unless = |name: &str, value: &Option<String>, defaults: &[&str]| {
+        reject_if_set(name, &value.as_deref().filter(|value| !defaults.contains(value)))
     };
     let not_supported = |reason: String| Error::new(ErrorKind::NotSupported, reason);
     validate_volume_driver(host.volume_driver.as_deref().unwrap_or_default()).map_err(not_supported)?;
@@ -173,14 +173,14 @@ pub(crate) fn parse_restart_policy(policy: &docker::RestartPolicy) -> Result<Res
     }
 }
 
-pub(crate) fn to_runtime_health_check(asked: &HealthConfig) -> HealthCheck {
+pub(crate) fn to_runtime_health_check(config: &HealthConfig) -> HealthCheck {
     HealthCheck {
-        test: asked.test.clone().unwrap_or_default(),
-        interval_ns: asked.interval.unwrap_or(0),
-        timeout_ns: asked.timeout.unwrap_or(0),
-        start_period_ns: asked.start_period.unwrap_or(0),
-        start_interval_ns: asked.start_interval.unwrap_or(0),
-        retries: asked.retries.unwrap_or(0),
+        test: config.test.clone().unwrap_or_default(),
+        interval_ns: config.interval.unwrap_or(0),
+        timeout_ns: config.timeout.unwrap_or(0),
+        start_period_ns: config.start_period.unwrap_or(0),
+        start_interval_ns: config.start_interval.unwrap_or(0),
+        retries: config.retries.unwrap_or(0),
     }
 }
 
@@ -211,8 +211,8 @@ pub(crate) fn parse_security_option(text: &str) -> Result<String> {
 }
 
 /// Validates masked or read-only system paths. Docker's client sends `systempaths=unconfined` as two empty lists.
-fn validate_system_paths(name: &str, asked: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
-    let paths = asked.clone().flatten();
+fn validate_system_paths(name: &str, requested: &Maybe<Vec<String>>) -> Result<Option<Vec<String>>> {
+    let paths = requested.clone().flatten();
     if let Some(path) = paths.iter().flatten().find(|path| !path.starts_with('/')) {
         return Err(Error::bad_argument(format!("invalid {name}: {path:?} is not an absolute path")));
     }
@@ -228,18 +228,18 @@ fn parse_ip_address(text: &str) -> Result<std::net::IpAddr> {
     text.trim().parse().map_err(|_| Error::bad_argument(format!("{text} is not an ip address")))
 }
 
-fn to_runtime_log_config(asked: &docker::LogConfig) -> LogConfig {
-    let driver = if asked.kind.is_empty() { LogConfig::default().driver } else { asked.kind.clone() };
-    LogConfig { driver, options: asked.config.clone().unwrap_or_default() }
+fn to_runtime_log_config(requested: &docker::LogConfig) -> LogConfig {
+    let driver = if requested.kind.is_empty() { LogConfig::default().driver } else { requested.kind.clone() };
+    LogConfig { driver, options: requested.config.clone().unwrap_or_default() }
 }
 
-fn to_runtime_device_request(asked: &docker::DeviceRequest) -> DeviceRequest {
+fn to_runtime_device_request(request: &docker::DeviceRequest) -> DeviceRequest {
     DeviceRequest {
-        driver: asked.driver.clone(),
-        count: asked.count,
-        ids: asked.device_ids.clone().unwrap_or_default(),
-        capabilities: asked.capabilities.clone().unwrap_or_default(),
-        options: asked.options.clone().unwrap_or_default(),
+        driver: request.driver.clone(),
+        count: request.count,
+        ids: request.device_ids.clone().unwrap_or_default(),
+        capabilities: request.capabilities.clone().unwrap_or_default(),
+        options: request.options.clone().unwrap_or_default(),
     }
 }
 
@@ -247,19 +247,19 @@ fn to_runtime_device_request(asked: &docker::DeviceRequest) -> DeviceRequest {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn parse_device_mapping(asked: &docker::DeviceMapping) -> Result<Device> {
-    let source = &asked.path_on_host;
+pub(crate) fn parse_device_mapping(mapping: &docker::DeviceMapping) -> Result<Device> {
+    let source = &mapping.path_on_host;
     if !source.starts_with('/') {
         return Err(Error::bad_argument(format!("{source} is not an absolute path")));
     }
-    let or = |text: &str, usual: &str| if text.is_empty() { usual } else { text }.to_owned();
-    let permissions = or(&asked.cgroup_permissions, "rwm");
+    let or = |text: &str, fallback: &str| if text.is_empty() { fallback } else { text }.to_owned();
+    let permissions = or(&mapping.cgroup_permissions, "rwm");
     if !permissions.bytes().all(|byte| b"rwm".contains(&byte)) {
         return Err(Error::bad_argument(format!(
             "invalid device specification: {source}: invalid device mode: {permissions}"
         )));
     }
-    Ok(Device { source: PathBuf::from(source), target: or(&asked.path_in_container, source), permissions })
+    Ok(Device { source: PathBuf::from(source), target: or(&mapping.path_in_container, source), permissions })
 }
 
 #[cfg(test)]
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn each_list_of_guarded_files_is_its_own() {
+    fn masked_and_readonly_paths_are_parsed_independently() {
         let lists = |host: &str| read(host).map(|config| (config.masked_paths, config.read_only_paths));
         assert_eq!(lists(r#"{"MaskedPaths":null}"#).unwrap(), (None, None));
         assert_eq!(lists(r#"{"MaskedPaths":[]}"#).unwrap(), (Some(Vec::new()), None));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn dockers_own_runtime_goes_by_both_of_its_names() {
+    fn runtime_field_accepts_runc_aliases_and_rejects_others() {
         for name in ["", "runc", "io.containerd.runc.v2", "libcontainer"] {
             read(&format!(r#"{{"Runtime":"{name}"}}"#)).unwrap();
         }

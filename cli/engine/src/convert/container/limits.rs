@@ -17,14 +17,15 @@ pub(crate) fn parse_create_limits(resources: &Resources) -> Result<Limits> {
     reject_unsupported_limits(resources)?;
     validate_limits(resources)?;
     limits::check_cpus(resources.nano_cpus, processor_count())?;
-    let mut asked = to_runtime_limits(resources);
-    asked.cgroup.block_devices = block::parse_block_device_limits(resources)?;
-    asked.cgroup.memory_swappiness = requested_swappiness(resources);
-    if asked.nano_cpus.is_some() && (asked.cgroup.cpu_quota.is_some() || asked.cgroup.cpu_period.is_some()) {
+    let mut requested = to_runtime_limits(resources);
+    requested.cgroup.block_devices = block::parse_block_device_limits(resources)?;
+    requested.cgroup.memory_swappiness = requested_swappiness(resources);
+    if requested.nano_cpus.is_some() && (requested.cgroup.cpu_quota.is_some() || requested.cgroup.cpu_period.is_some())
+    {
         return Err(Error::bad_argument("Conflicting options: Nano CPUs and CPU Period cannot both be set."));
     }
-    limits::check_swap(asked.cgroup.memory, asked.cgroup.memory_swap)?;
-    Ok(asked)
+    limits::check_swap(requested.cgroup.memory, requested.cgroup.memory_swap)?;
+    Ok(requested)
 }
 
 /// Parses a container's updated limits; omitted ones are unchanged.
@@ -103,33 +104,33 @@ mod tests {
     use crate::docker::create::ThrottleDevice;
 
     #[test]
-    fn nought_is_none_but_of_processes_that_are_changed() {
-        let asked = Resources { memory: Some(0), pids_limit: Some(Some(0)), ..Resources::default() };
-        assert_eq!(parse_create_limits(&asked).unwrap(), Limits::default());
+    fn zero_limit_is_unset_but_zero_pids_in_update_is_unlimited() {
+        let resources = Resources { memory: Some(0), pids_limit: Some(Some(0)), ..Resources::default() };
+        assert_eq!(parse_create_limits(&resources).unwrap(), Limits::default());
         let unlimited = CgroupLimits { pids: Some(-1), ..CgroupLimits::default() };
-        assert_eq!(parse_update_limits(&asked).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
+        assert_eq!(parse_update_limits(&resources).unwrap(), Limits { nano_cpus: None, cgroup: unlimited });
     }
 
     #[test]
-    fn what_skep_does_not_have_is_refused_by_name() {
-        let asked = Resources { kernel_memory_tcp: Some(1), ..Resources::default() };
-        assert_eq!(parse_create_limits(&asked).unwrap_err().to_string(), "KernelMemoryTCP is not supported: 1");
-        let asked = Resources { kernel_memory: Some(1), ..Resources::default() };
-        assert_eq!(parse_create_limits(&asked).unwrap(), Limits::default());
+    fn kernel_memory_tcp_is_rejected_and_kernel_memory_is_ignored() {
+        let resources = Resources { kernel_memory_tcp: Some(1), ..Resources::default() };
+        assert_eq!(parse_create_limits(&resources).unwrap_err().to_string(), "KernelMemoryTCP is not supported: 1");
+        let resources = Resources { kernel_memory: Some(1), ..Resources::default() };
+        assert_eq!(parse_create_limits(&resources).unwrap(), Limits::default());
     }
 
     #[test]
-    fn an_update_has_limits_of_devices_and_refuses_what_it_cannot_change() {
+    fn container_update_accepts_device_limits_and_rejects_oom_kill_disable() {
         let disk = ThrottleDevice { path: "/dev/sda".to_owned(), rate: 0 };
-        let asked = Resources { blkio_device_read_bps: Some(Some(vec![disk])), ..Resources::default() };
-        let changed = parse_update_limits(&asked).unwrap().cgroup.block_devices;
+        let resources = Resources { blkio_device_read_bps: Some(Some(vec![disk])), ..Resources::default() };
+        let changed = parse_update_limits(&resources).unwrap().cgroup.block_devices;
         assert_eq!(changed, [BlockLimit { device: "/dev/sda".into(), kind: BlockLimitKind::ReadBytes, value: 0 }]);
-        let asked = Resources { oom_kill_disable: Some(Some(true)), ..Resources::default() };
-        assert_eq!(parse_update_limits(&asked).unwrap_err().to_string(), "OomKillDisable is not supported: true");
+        let resources = Resources { oom_kill_disable: Some(Some(true)), ..Resources::default() };
+        assert_eq!(parse_update_limits(&resources).unwrap_err().to_string(), "OomKillDisable is not supported: true");
     }
 
     #[test]
-    fn values_outside_of_their_range_are_refused() {
+    fn out_of_range_swappiness_and_blkio_weight_are_rejected() {
         let swappiness =
             |value| parse_create_limits(&Resources { memory_swappiness: Some(Some(value)), ..Resources::default() });
         assert_eq!(swappiness(-1).unwrap(), Limits::default());

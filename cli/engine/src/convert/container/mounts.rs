@@ -26,8 +26,8 @@ pub(crate) fn parse_requested_mounts(request: &CreateRequest) -> Result<Vec<Runt
         for text in host.binds.iter().flatten().flatten() {
             specs.push(parse_bind(text).map_err(Error::bad_argument)?);
         }
-        for asked in host.mounts.iter().flatten() {
-            specs.push(parse_docker_mount(asked)?);
+        for requested in host.mounts.iter().flatten() {
+            specs.push(parse_docker_mount(requested)?);
         }
         for (target, options) in host.tmpfs.iter().flat_map(Named::iter) {
             specs.push(MountSpec::tmpfs(target, options));
@@ -77,8 +77,8 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
 
 /// A task container's mounts for `inspect`. Services have only `Mounts`, so clients look there.
 pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
-    let one = |given: &RuntimeMount| {
-        let spec = mount::from_runtime_mount(given);
+    let one = |runtime_mount: &RuntimeMount| {
+        let spec = mount::from_runtime_mount(runtime_mount);
         let option = |name: &str| spec.tmpfs_options.split(',').find_map(|option| option.strip_prefix(name));
         let tmpfs_size = option("size=").and_then(|size| size.parse().ok());
         let tmpfs_mode = option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
@@ -90,8 +90,8 @@ pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
 /// The targets for `Volumes`: anonymous volumes that `host` does not list in `Mounts`.
 pub(crate) fn anonymous_volume_targets(points: &[MountPoint], host: &HostConfig) -> Vec<String> {
     let is_shown = |target: &str| host.mounts.iter().flatten().any(|it| mount_point::same_place(&it.target, target));
-    let left = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
-    left.map(|point| point.target.clone()).collect()
+    let remaining = points.iter().filter(|point| point.anonymous && !is_shown(&point.target));
+    remaining.map(|point| point.target.clone()).collect()
 }
 
 /// The `-v` syntax for a mount, if it can express it.
@@ -159,14 +159,14 @@ fn none_if_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::NotSupported`].
-pub(crate) fn parse_docker_mount(asked: &Mount) -> Result<MountSpec> {
-    let kind: Kind = asked.kind.parse().map_err(Error::bad_argument)?;
-    reject_unknown_fields(&asked.other)?;
-    let bind = asked.bind_options.clone().unwrap_or_default();
-    let volume = asked.volume_options.clone().unwrap_or_default();
-    let image = asked.image_options.clone().unwrap_or_default();
-    let memory = asked.tmpfs_options.clone().unwrap_or_default();
-    for other in [&bind.other, &volume.other, &image.other, &memory.other] {
+pub(crate) fn parse_docker_mount(requested: &Mount) -> Result<MountSpec> {
+    let kind: Kind = requested.kind.parse().map_err(Error::bad_argument)?;
+    reject_unknown_fields(&requested.other)?;
+    let bind = requested.bind_options.clone().unwrap_or_default();
+    let volume = requested.volume_options.clone().unwrap_or_default();
+    let image = requested.image_options.clone().unwrap_or_default();
+    let tmpfs = requested.tmpfs_options.clone().unwrap_or_default();
+    for other in [&bind.other, &volume.other, &image.other, &tmpfs.other] {
         reject_unknown_fields(other)?;
     }
     for (options, other) in [
@@ -175,25 +175,25 @@ pub(crate) fn parse_docker_mount(asked: &Mount) -> Result<MountSpec> {
         ("ImageOptions", Kind::Image),
         ("TmpfsOptions", Kind::Tmpfs),
     ] {
-        let asks = match other {
-            Kind::Bind => reject_if_set(options, &asked.bind_options),
-            Kind::Volume => reject_if_set(options, &asked.volume_options),
-            Kind::Image => reject_if_set(options, &asked.image_options),
-            Kind::Tmpfs => reject_if_set(options, &asked.tmpfs_options),
+        let unset_check = match other {
+            Kind::Bind => reject_if_set(options, &requested.bind_options),
+            Kind::Volume => reject_if_set(options, &requested.volume_options),
+            Kind::Image => reject_if_set(options, &requested.image_options),
+            Kind::Tmpfs => reject_if_set(options, &requested.tmpfs_options),
         };
-        if other != kind && asks.is_err() {
-            let words =
+        if other != kind && unset_check.is_err() {
+            let message =
                 format!("invalid mount config for type \"{}\": field {options} must not be specified", kind.name());
-            return Err(Error::bad_argument(words));
+            return Err(Error::bad_argument(message));
         }
     }
     let driver = volume.driver_config.unwrap_or_default();
     Ok(MountSpec {
         relabel: String::new(),
         kind,
-        source: asked.source.clone(),
-        target: asked.target.clone(),
-        read_only: asked.read_only.unwrap_or(false),
+        source: requested.source.clone(),
+        target: requested.target.clone(),
+        read_only: requested.read_only.unwrap_or(false),
         propagation: bind.propagation.unwrap_or_default(),
         create_source: bind.create_mountpoint.unwrap_or(false),
         not_recursive: bind.non_recursive.unwrap_or(false),
@@ -205,16 +205,16 @@ pub(crate) fn parse_docker_mount(asked: &Mount) -> Result<MountSpec> {
         volume_options: driver.options.unwrap_or_default(),
         volume_subpath: volume.subpath.unwrap_or_default(),
         image_subpath: image.subpath.unwrap_or_default(),
-        tmpfs_size: memory.size_bytes.filter(|bytes| *bytes > 0),
-        tmpfs_mode: memory.mode.filter(|mode| *mode > 0),
-        tmpfs_options: join_tmpfs_options(memory.options.as_deref().unwrap_or_default())?,
+        tmpfs_size: tmpfs.size_bytes.filter(|bytes| *bytes > 0),
+        tmpfs_mode: tmpfs.mode.filter(|mode| *mode > 0),
+        tmpfs_options: join_tmpfs_options(tmpfs.options.as_deref().unwrap_or_default())?,
     })
 }
 
 fn join_tmpfs_options(options: &[Vec<String>]) -> Result<String> {
     if let Some(option) = options.iter().find(|option| !matches!(option.as_slice(), [_] | [_, _])) {
-        let words = format!("invalid TmpfsOptions.Options: {option:?} must be a name, or a name and a value");
-        return Err(Error::bad_argument(words));
+        let message = format!("invalid TmpfsOptions.Options: {option:?} must be a name, or a name and a value");
+        return Err(Error::bad_argument(message));
     }
     Ok(options.iter().map(|option| option.join("=")).collect::<Vec<_>>().join(","))
 }
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_in_memory_has_options_of_mount() {
+    fn tmpfs_options_are_joined_into_mount_options() {
         let body = |options: &str| {
             format!(
                 r#"{{"HostConfig":{{"Mounts":[{{"Type":"tmpfs","Target":"/t","TmpfsOptions":{{"Options":{options}}}}}]}}}}"#
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_binds() {
+    fn bind_specs_are_parsed_and_invalid_specs_rejected() {
         let mount = parse_bind("/host:/container:ro,rslave").unwrap();
         assert_eq!((mount.kind, mount.read_only), (Kind::Bind, true));
         assert!(mount.create_source);
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!((mount.kind, mount.no_copy), (Kind::Volume, true));
         assert_eq!(parse_bind("/anonymous").unwrap().source, "");
         assert_eq!(parse_bind("/anonymous:ro").unwrap().target, "/anonymous");
-        for (text, words) in [
+        for (text, expected) in [
             (":::", "invalid spec: :::: empty section between colons"),
             ("a:b", "mount path must be absolute"),
             ("/a:/b:foo", "invalid mode: foo"),
@@ -329,12 +329,12 @@ mod tests {
             ("/a:/", "destination can't be '/'"),
         ] {
             let error = parse_bind(text).unwrap_err();
-            assert!(error.contains(words), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
-    fn one_place_holds_one_mount() {
+    fn duplicate_mount_point_is_rejected_except_in_volumes_field() {
         let error = read(r#"{"HostConfig":{"Binds":["v1:/t/"],"Tmpfs":{"/t":""}}}"#).unwrap_err();
         assert_eq!(error.to_string(), "Duplicate mount point: /t");
         let volumes = r#""Volumes":{"/x/":{},"/a":{},"/t":{},"/a/":{}}"#;
@@ -345,30 +345,30 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_asked_for_again_by_what_is_shown_of_it() {
+    fn container_mounts_round_trip_through_inspected_host_config() {
         let body = r#"{"HostConfig":{
             "Binds":["/h:/x:ro,Z,rslave","data:/d:nocopy","va:/v"],
             "Mounts":[{"Type":"bind","Source":"/h","Target":"/y"},{"Type":"image","Source":"busybox","Target":"/i"},
                 {"Type":"volume","Source":"sub","Target":"/s","VolumeOptions":{"Subpath":"a"}}],
             "Tmpfs":{"/t":"size=1m,ro","/u":""}}}"#;
-        let asked: CreateRequest = serde_json::from_str(body).unwrap();
-        let mounts = parse_requested_mounts(&asked).unwrap();
+        let request: CreateRequest = serde_json::from_str(body).unwrap();
+        let mounts = parse_requested_mounts(&request).unwrap();
         let host = to_host_config(&mounts);
-        let before = asked.host_config.clone().unwrap();
+        let before = request.host_config.clone().unwrap();
         assert_eq!((&host.binds, &host.tmpfs), (&before.binds, &before.tmpfs));
         assert_eq!(host.mounts.as_ref().map(Vec::len), Some(3));
-        assert_eq!(parse_requested_mounts(&CreateRequest { host_config: Some(host), ..asked }).unwrap(), mounts);
-        // `-v /a` is among the volumes, and what is only read in memory needs an option.
-        let mut given =
+        assert_eq!(parse_requested_mounts(&CreateRequest { host_config: Some(host), ..request }).unwrap(), mounts);
+        // `-v /a` is listed under `Volumes`, and a read-only tmpfs needs a mount option.
+        let mut parsed =
             read(r#"{"Volumes":{"/a":{}},"HostConfig":{"Mounts":[{"Type":"tmpfs","Target":"/t"}]}}"#).unwrap();
-        given.iter_mut().for_each(|mount| mount.read_only = mount.target == "/t");
-        let host = to_host_config(&given);
+        parsed.iter_mut().for_each(|mount| mount.read_only = mount.target == "/t");
+        let host = to_host_config(&parsed);
         assert_eq!((host.binds, host.mounts), (Some(None), None));
         assert_eq!(host.tmpfs.unwrap().get("/t").unwrap(), "ro");
     }
 
     #[test]
-    fn a_bind_of_old_is_shown_as_it_was_asked_for() {
+    fn legacy_non_recursive_read_only_bind_is_shown_in_binds() {
         let mut mounts = read(r#"{"HostConfig":{"Binds":["/h:/x:ro"]}}"#).unwrap();
         let skep_runtime::config::MountType::Bind { writable_below, .. } = &mut mounts[0].kind else {
             unreachable!("a directory of the host")
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_of_a_request_are_what_flags_ask_for() {
+    fn mount_spec_round_trips_through_docker_mount() {
         let spec = MountSpec {
             source: "v1".to_owned(),
             target: "/v".to_owned(),
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_another_kind_are_refused() {
+    fn mismatched_or_unknown_mount_options_are_rejected() {
         let body = r#"{"HostConfig":{"Mounts":[{"Type":"bind","Source":"/a","Target":"/b",
             "TmpfsOptions":{"SizeBytes":1}}]}}"#;
         assert!(read(body).unwrap_err().to_string().contains("field TmpfsOptions must not be specified"));
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_has_nothing_but_mounts() {
+    fn task_host_config_lists_all_mounts_under_mounts_field() {
         let body = r#"{"HostConfig":{"Mounts":[{"Type":"volume","Source":"data","Target":"/d"},{"Type":"volume","Target":"/a"},
             {"Type":"tmpfs","Target":"/t","TmpfsOptions":{"SizeBytes":4096,"Mode":448}}]}}"#;
         let mounts = read(body).unwrap();

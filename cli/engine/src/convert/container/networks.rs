@@ -10,7 +10,7 @@ use crate::docker::create::{CreateRequest, EndpointSettings};
 use crate::docker::{Named, reject_unknown_fields};
 use crate::error::{Error, Result};
 
-/// The network that is docker's default.
+/// Docker's default network.
 const DEFAULT_BRIDGE: &str = "bridge";
 
 /// Parses the network mode and endpoints. `leases` determines later which are on swarm networks.
@@ -20,36 +20,37 @@ const DEFAULT_BRIDGE: &str = "bridge";
 pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Result<(NetworkMode, Vec<EndpointConfig>)> {
     let mode = request.host_config.as_ref().map_or("", |host| host.network_mode.as_str());
     let none = Named::default();
-    let asked = request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&none);
+    let requested =
+        request.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()).unwrap_or(&none);
     if request.config.network_disabled == Some(true) {
         return Ok((NetworkMode::None, Vec::new()));
     }
     let links = request.host_config.as_ref().and_then(|host| host.links.clone().flatten()).unwrap_or_default();
     let links = links.iter().map(|text| parse_link(text)).collect::<Result<Vec<Link>>>()?;
-    if let Some(alone) = exclusive_network_mode(mode) {
-        reject_links_with_shared_network(&alone, &links)?;
+    if let Some(exclusive_mode) = exclusive_network_mode(mode) {
+        reject_links_with_shared_network(&exclusive_mode, &links)?;
         // Docker ignores the endpoints of a container that shares another's network.
-        if !matches!(alone, NetworkMode::Container(_)) && asked.names().any(|name| name != mode) {
+        if !matches!(exclusive_mode, NetworkMode::Container(_)) && requested.names().any(|name| name != mode) {
             return Err(Error::bad_argument(
                 "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
             ));
         }
-        if asked.iter().any(|(_, settings)| settings.aliases.as_ref().is_some_and(|aliases| !aliases.is_empty())) {
+        if requested.iter().any(|(_, settings)| settings.aliases.as_ref().is_some_and(|aliases| !aliases.is_empty())) {
             return Err(aliases_unsupported_error());
         }
-        return Ok((alone, Vec::new()));
+        return Ok((exclusive_mode, Vec::new()));
     }
     // `inspect` shows this after the container was disconnected from its last network.
-    if asked.names().eq(["none"]) {
+    if requested.names().eq(["none"]) {
         return Ok((NetworkMode::None, Vec::new()));
     }
     let mut endpoints = Vec::new();
     let is_default = matches!(mode, "" | "default" | DEFAULT_BRIDGE);
     // As in Docker, the mode only names the network if no endpoints are listed.
-    if asked.is_empty() && !is_default {
+    if requested.is_empty() && !is_default {
         endpoints.push(to_endpoint_config(mode, &EndpointSettings::default())?);
     }
-    for (name, settings) in asked.iter() {
+    for (name, settings) in requested.iter() {
         if exclusive_network_mode(name).is_some() {
             return Err(Error::bad_argument(
                 "conflicting options: cannot attach both user-defined and non-user-defined network-modes",
@@ -57,7 +58,7 @@ pub(crate) fn parse_network_mode_and_endpoints(request: &CreateRequest) -> Resul
         }
         endpoints.push(to_endpoint_config(name, settings)?);
     }
-    // The one that is the mode has eth0.
+    // The network named by `NetworkMode` gets eth0.
     endpoints.sort_by_key(|endpoint| endpoint.network != mode);
     let mac = request.config.mac_address.as_ref().filter(|mac| !mac.is_empty());
     if endpoints.is_empty() && (mac.is_some() || !links.is_empty()) {
@@ -123,8 +124,8 @@ pub(crate) fn to_endpoint_config(name: &str, settings: &EndpointSettings) -> Res
     if network == DEFAULT_BRIDGE && !aliases.is_empty() {
         return Err(aliases_unsupported_error());
     }
-    let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let (ipv4, ipv6) = (given(&addresses.ipv4_address), given(&addresses.ipv6_address));
+    let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    let (ipv4, ipv6) = (non_empty(&addresses.ipv4_address), non_empty(&addresses.ipv6_address));
     if network == DEFAULT_BRIDGE && (ipv4.is_some() || ipv6.is_some()) {
         return Err(Error::bad_argument(
             "invalid config for network bridge: user specified IP address is supported on user defined networks only",
@@ -171,16 +172,16 @@ fn parse_link_local_address(text: &str) -> Result<IpAddr> {
 }
 
 /// The driver options requested for an endpoint, as `inspect` shows them.
-pub(crate) fn to_docker_driver_options(asked: &EndpointConfig) -> Option<BTreeMap<String, String>> {
-    if !asked.driver_options.is_empty() {
-        return Some(asked.driver_options.clone());
+pub(crate) fn to_docker_driver_options(endpoint: &EndpointConfig) -> Option<BTreeMap<String, String>> {
+    if !endpoint.driver_options.is_empty() {
+        return Some(endpoint.driver_options.clone());
     }
-    let sysctls: Vec<String> = asked.sysctls.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let sysctls: Vec<String> = endpoint.sysctls.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let options =
-        [(INTERFACE_OPTION, asked.interface.clone().unwrap_or_default()), (SYSCTLS_OPTION, sysctls.join(","))];
-    let given = options.into_iter().filter(|(_, value)| !value.is_empty());
-    let given: BTreeMap<String, String> = given.map(|(name, value)| (name.to_owned(), value)).collect();
-    (!given.is_empty()).then_some(given)
+        [(INTERFACE_OPTION, endpoint.interface.clone().unwrap_or_default()), (SYSCTLS_OPTION, sysctls.join(","))];
+    let non_empty = options.into_iter().filter(|(_, value)| !value.is_empty());
+    let non_empty: BTreeMap<String, String> = non_empty.map(|(name, value)| (name.to_owned(), value)).collect();
+    (!non_empty.is_empty()).then_some(non_empty)
 }
 
 /// The mode's name, for the warning about discarded ports.
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mode_is_the_first_network() {
+    fn network_mode_selects_first_container_endpoint() {
         assert_eq!(read("default", "{}").unwrap(), (NetworkMode::Endpoints, vec![]));
         assert_eq!(read("default", r#"{"default":{}}"#).unwrap().1, ["bridge"]);
         assert_eq!(read("app", "{}").unwrap().1, ["app"]);
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_of_the_first_network() {
+    fn legacy_links_apply_to_first_network_and_fail_with_host_mode() {
         let read = |mode: &str| {
             let endpoints = r#"{"EndpointsConfig":{"app":{"Links":["db"]}}}"#;
             let networks = if mode == "app" { endpoints } else { "{}" };
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_has_a_name_settings_and_more_addresses() {
+    fn endpoint_settings_parse_ifname_sysctls_and_link_local_addresses() {
         let settings = r#"{
             "IPAMConfig": {"LinkLocalIPs": ["169.254.34.68", "fe80::3468"]},
             "DriverOpts": {
@@ -254,8 +255,8 @@ mod tests {
     }
 
     #[test]
-    fn refuses_in_dockers_words() {
-        for (mode, endpoints, words) in [
+    fn invalid_endpoint_config_is_rejected_with_docker_message() {
+        for (mode, endpoints, expected) in [
             ("host", r#"{"app":{}}"#, "cannot attach both user-defined and non-user-defined network-modes"),
             ("app", r#"{"app":{},"host":{}}"#, "cannot attach both user-defined and non-user-defined network-modes"),
             ("default", r#"{"default":{"Aliases":["x"]}}"#, "only for containers in user defined networks"),
@@ -276,7 +277,7 @@ mod tests {
             ("app", r#"{"app":{"Bandwidth":5}}"#, "Bandwidth is not supported: 5"),
         ] {
             let error = read(mode, endpoints).unwrap_err().to_string();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::docker::create::PortBinding;
 use crate::docker::{Empty, Named};
 use crate::error::{Error, Result};
 
-/// The exposed ports, one by one.
+/// The exposed ports, with ranges expanded.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`].
-pub(crate) fn expand_exposed_ports(asked: &Named<Empty>) -> Result<Vec<String>> {
+pub(crate) fn expand_exposed_ports(exposed: &Named<Empty>) -> Result<Vec<String>> {
     let mut ports = Vec::new();
-    for text in asked.names() {
+    for text in exposed.names() {
         let (first, last, protocol) = parse_exposed(text)
             .ok_or_else(|| Error::bad_argument(format!("invalid range format for --expose: {text}")))?;
         ports.extend((first..=last).map(|port| format!("{port}/{protocol}")));
@@ -35,25 +35,25 @@ struct PortRequest {
     protocol: PortProtocol,
 }
 
-/// The published ports, each with a port of the host from the range that is asked for.
+/// The published ports, each with a host port from its requested range.
 ///
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], or the containers' ports cannot be read.
-pub(crate) fn resolve_port_bindings(net: &Net, asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortMapping>> {
-    let ports = parse_port_requests(asked)?;
-    let taken = match ports.iter().any(|port| port.host.is_some_and(|(first, last)| first != last)) {
+pub(crate) fn resolve_port_bindings(net: &Net, bindings: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortMapping>> {
+    let ports = parse_port_requests(bindings)?;
+    let sandboxes = match ports.iter().any(|port| port.host.is_some_and(|(first, last)| first != last)) {
         true => net.sandboxes()?,
         false => Vec::new(),
     };
-    Ok(ports.iter().map(|port| pick_host_port(port, &taken)).collect())
+    Ok(ports.iter().map(|port| pick_host_port(port, &sandboxes)).collect())
 }
 
 /// A port without bindings is published on any address and port.
-fn parse_port_requests(asked: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortRequest>> {
-    let anywhere = [PortBinding::default()];
+fn parse_port_requests(requested: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortRequest>> {
+    let default_binding = [PortBinding::default()];
     let mut ports = Vec::new();
-    for (key, bindings) in asked.iter() {
-        let bindings = bindings.as_deref().filter(|bindings| !bindings.is_empty()).unwrap_or(&anywhere);
+    for (key, bindings) in requested.iter() {
+        let bindings = bindings.as_deref().filter(|bindings| !bindings.is_empty()).unwrap_or(&default_binding);
         for binding in bindings {
             ports.push(parse_port_request(key, binding)?);
         }
@@ -79,9 +79,9 @@ fn parse_port_request(key: &str, binding: &PortBinding) -> Result<PortRequest> {
     Ok(PortRequest { address, host, container, protocol })
 }
 
-fn pick_host_port(port: &PortRequest, taken: &[Arc<Sandbox>]) -> PortMapping {
+fn pick_host_port(port: &PortRequest, sandboxes: &[Arc<Sandbox>]) -> PortMapping {
     let is_free = |number: u16| {
-        !taken.iter().flat_map(|sandbox| &sandbox.ports).any(|bound| {
+        !sandboxes.iter().flat_map(|sandbox| &sandbox.ports).any(|bound| {
             bound.host_port == number
                 && bound.protocol == port.protocol
                 && port.address.is_none_or(|address| bound.host_ip.is_unspecified() || bound.host_ip == address)
@@ -103,20 +103,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exposed_ports_are_listed_one_by_one() {
-        let asked = [("80/tcp".to_owned(), Empty {}), ("90-91/udp".to_owned(), Empty {})].into_iter().collect();
-        assert_eq!(expand_exposed_ports(&asked).unwrap(), ["80/tcp", "90/udp", "91/udp"]);
+    fn exposed_port_range_expands_to_single_ports() {
+        let exposed = [("80/tcp".to_owned(), Empty {}), ("90-91/udp".to_owned(), Empty {})].into_iter().collect();
+        assert_eq!(expand_exposed_ports(&exposed).unwrap(), ["80/tcp", "90/udp", "91/udp"]);
     }
 
     #[test]
-    fn without_a_place_any_port_will_do() {
-        let asked = serde_json::from_str(r#"{"80/tcp":[],"81/tcp":null,"82/tcp":[{"HostPort":"8082"}]}"#).unwrap();
-        let ports = parse_port_requests(&asked).unwrap();
+    fn empty_port_binding_requests_any_host_port() {
+        let bindings = serde_json::from_str(r#"{"80/tcp":[],"81/tcp":null,"82/tcp":[{"HostPort":"8082"}]}"#).unwrap();
+        let ports = parse_port_requests(&bindings).unwrap();
         assert_eq!(ports.iter().map(|port| port.host).collect::<Vec<_>>(), [None, None, Some((8082, 8082))]);
     }
 
     #[test]
-    fn a_range_gives_the_first_that_is_free() {
+    fn host_port_range_picks_first_free_port() {
         let bound = |host_port| BoundPort {
             host_ip: Ipv4Addr::UNSPECIFIED.into(),
             host_port,
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_it_cannot_publish() {
+    fn port_binding_with_invalid_address_or_port_is_rejected() {
         let refused = |key: &str, host_ip: &str, host_port: &str| {
             let binding = PortBinding { host_ip: host_ip.to_owned(), host_port: host_port.to_owned() };
             parse_port_request(key, &binding).unwrap_err().to_string()

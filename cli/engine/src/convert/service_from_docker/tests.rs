@@ -1,4 +1,4 @@
-//! What a request becomes, and what is refused.
+//! Tests for the conversion and validation of service requests.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
@@ -17,8 +17,8 @@ fn body(container: Value) -> Value {
 }
 
 #[test]
-fn what_is_asked_for_is_shown() {
-    let asked = json!({
+fn service_spec_round_trips_through_proto() {
+    let request = json!({
         "Name": "web", "Labels": {"a": "b"},
         "TaskTemplate": {
             "ContainerSpec": {
@@ -53,12 +53,12 @@ fn what_is_asked_for_is_shown() {
             ],
         },
     });
-    let wanted = read(asked.clone()).unwrap();
-    assert_eq!(serde_json::to_value(service_to_docker::to_docker_spec(Some(&wanted))).unwrap(), asked);
+    let spec = read(request.clone()).unwrap();
+    assert_eq!(serde_json::to_value(service_to_docker::to_docker_spec(Some(&spec))).unwrap(), request);
 }
 
 #[test]
-fn a_mount_reaches_its_node_as_it_was_asked_for() {
+fn service_mount_round_trips_through_proto() {
     let spec = MountSpec {
         source: "data".to_owned(),
         target: "/data".to_owned(),
@@ -92,13 +92,13 @@ fn a_mount_reaches_its_node_as_it_was_asked_for() {
 }
 
 #[test]
-fn one_task_unless_told_otherwise() {
-    let wanted = read(body(json!({"Image": "x"}))).unwrap();
-    assert_eq!(wanted.mode, Some(service_spec::Mode::Replicated(ReplicatedService { replicas: 1 })));
+fn service_mode_defaults_to_one_replica() {
+    let spec = read(body(json!({"Image": "x"}))).unwrap();
+    assert_eq!(spec.mode, Some(service_spec::Mode::Replicated(ReplicatedService { replicas: 1 })));
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_name() {
+fn invalid_service_container_fields_are_rejected_by_name() {
     for (container, name) in [
         (json!({"Secrets": [{"SecretName": "x", "File": {"UID": "me"}}]}), "invalid uid of x"),
         (json!({"Configs": [{"ConfigName": "x", "Runtime": {}}]}), "a Runtime target"),
@@ -121,13 +121,13 @@ fn what_cannot_be_is_refused_by_name() {
 }
 
 #[test]
-fn what_is_not_known_is_refused_where_it_asks_for_something() {
-    for place in ["", "/TaskTemplate", "/TaskTemplate/ContainerSpec"] {
+fn unknown_service_field_is_rejected_unless_empty() {
+    for pointer in ["", "/TaskTemplate", "/TaskTemplate/ContainerSpec"] {
         let mut body = body(json!({"Image": "x"}));
-        body.pointer_mut(place).unwrap()["A"] = json!([""]);
+        body.pointer_mut(pointer).unwrap()["A"] = json!([""]);
         read(body.clone()).unwrap();
-        body.pointer_mut(place).unwrap()["A"] = json!([1]);
-        assert_eq!(read(body).unwrap_err().to_string(), "A is not supported: [1]", "{place}");
+        body.pointer_mut(pointer).unwrap()["A"] = json!([1]);
+        assert_eq!(read(body).unwrap_err().to_string(), "A is not supported: [1]", "{pointer}");
     }
 }
 
@@ -138,11 +138,11 @@ fn refused(change: impl FnOnce(&mut docker::ServiceSpec)) -> String {
 }
 
 #[test]
-fn values_that_cannot_be_are_refused() {
+fn invalid_service_spec_values_are_rejected() {
     let text = |text: &str| Some(text.to_owned());
     let limits = |limits| Some(docker::ResourceRequirements { limits: Some(limits), ..Default::default() });
     let amounts = docker::Amounts::default;
-    for (words, said) in [
+    for (expected, message) in [
         (
             "invalid restart condition \"x\", only none, on-failure and any are supported",
             refused(|spec| {
@@ -195,35 +195,35 @@ fn values_that_cannot_be_are_refused() {
             }),
         ),
     ] {
-        assert_eq!(said, words);
+        assert_eq!(message, expected);
     }
 }
 
 #[test]
-fn a_share_is_between_nothing_and_all() {
+fn failure_ratio_must_be_between_zero_and_one() {
     for (ratio, good) in [(0.0, true), (1.0, true), (-0.1, false), (f32::INFINITY, false), (f32::NAN, false)] {
         assert_eq!(docker::Ratio::try_from(ratio).is_ok(), good, "{ratio}");
     }
 }
 
 #[test]
-fn what_is_not_said_has_dockers_defaults() {
+fn omitted_service_fields_get_docker_defaults() {
     let mut request = docker::ServiceSpec {
         update_config: Some(docker::UpdateConfig { delay: Some(1), ..docker::UpdateConfig::default() }),
         ..docker::ServiceSpec::default()
     };
     let options = Some([("max-size".to_owned(), "1m".to_owned())].into());
     request.task_template.log_driver = Some(Driver { name: None, options });
-    let wanted = to_proto_spec(&request).unwrap();
-    let update = wanted.update.unwrap();
+    let spec = to_proto_spec(&request).unwrap();
+    let update = spec.update.unwrap();
     assert_eq!((update.parallelism, update.delay_ns, update.monitor_ns), (1, 1, None));
-    assert_eq!(wanted.task.unwrap().log_driver.unwrap().name, "json-file");
-    assert_eq!(wanted.rollback, None);
+    assert_eq!(spec.task.unwrap().log_driver.unwrap().name, "json-file");
+    assert_eq!(spec.rollback, None);
 }
 
 #[test]
-fn what_is_not_said_stays() {
-    let mut there = read(json!({
+fn service_spec_merge_preserves_omitted_fields() {
+    let mut current = read(json!({
         "Name": "web", "Labels": {"a": "b"},
         "TaskTemplate": {
             "ContainerSpec": {
@@ -239,19 +239,19 @@ fn what_is_not_said_stays() {
         "EndpointSpec": {"Mode": "dnsrr", "Ports": [{"TargetPort": 1, "PublishMode": "host"}]},
     }))
     .unwrap();
-    let before = there.clone();
-    merge_spec(&mut there, &docker::ServiceSpec::default()).unwrap();
-    assert_eq!(there, before, "nothing is asked");
+    let before = current.clone();
+    merge_spec(&mut current, &docker::ServiceSpec::default()).unwrap();
+    assert_eq!(current, before, "nothing is asked");
 
-    let asked = json!({
+    let request = json!({
         "TaskTemplate": {
             "ContainerSpec": {"User": "2", "Healthcheck": {"Interval": 9_000_000, "Timeout": 0}},
             "Resources": {"Limits": {"MemoryBytes": 67_108_864}}, "RestartPolicy": {"MaxAttempts": 3},
         },
         "UpdateConfig": {"Delay": 8},
     });
-    merge_spec(&mut there, &serde_json::from_value(asked).unwrap()).unwrap();
-    let task = there.task.unwrap();
+    merge_spec(&mut current, &serde_json::from_value(request).unwrap()).unwrap();
+    let task = current.task.unwrap();
     let container = task.container.unwrap();
     assert_eq!((container.image.as_str(), container.user.as_str(), container.tty), ("x:1", "2", true));
     let check = container.health_check.unwrap();
@@ -261,38 +261,38 @@ fn what_is_not_said_stays() {
     assert_eq!((limits.nano_cpus, limits.memory_bytes, resources.limit_pids), (5, 64 << 20, 9));
     let restart = task.restart.unwrap();
     assert_eq!((restart.delay_ns, restart.max_attempts), (Some(0), 3));
-    let update = there.update.unwrap();
+    let update = current.update.unwrap();
     assert_eq!((update.parallelism, update.delay_ns, update.max_failure_ratio), (0, 8, 0.5));
-    assert_eq!((there.endpoint, there.mode), (before.endpoint, before.mode));
+    assert_eq!((current.endpoint, current.mode), (before.endpoint, before.mode));
 }
 
 #[test]
-fn what_portainer_notes_for_itself_asks_for_nothing() {
+fn portainer_private_fields_in_service_spec_are_ignored() {
     let plain = body(json!({"Image": "x", "Mounts": [{"Type": "bind", "Source": "/a", "Target": "/b"}]}));
-    let mut noted = plain.clone();
-    noted["registryId"] = json!(2);
-    noted["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["$$hashKey"] = json!("object:7");
-    assert_eq!(read(noted).unwrap(), read(plain).unwrap());
+    let mut annotated = plain.clone();
+    annotated["registryId"] = json!(2);
+    annotated["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["$$hashKey"] = json!("object:7");
+    assert_eq!(read(annotated).unwrap(), read(plain).unwrap());
 }
 
 #[test]
-fn a_share_is_told_with_the_digits_that_it_was_asked_with() {
-    let wanted = read(json!({"UpdateConfig": {"MaxFailureRatio": 0.1}})).unwrap();
-    let told = serde_json::to_value(service_to_docker::to_docker_spec(Some(&wanted))).unwrap();
-    assert_eq!(told["UpdateConfig"]["MaxFailureRatio"].to_string(), "0.1");
+fn max_failure_ratio_round_trips_without_extra_digits() {
+    let spec = read(json!({"UpdateConfig": {"MaxFailureRatio": 0.1}})).unwrap();
+    let response = serde_json::to_value(service_to_docker::to_docker_spec(Some(&spec))).unwrap();
+    assert_eq!(response["UpdateConfig"]["MaxFailureRatio"].to_string(), "0.1");
 }
 
 #[test]
-fn capabilities_are_kept_as_they_are_spelled() {
-    let asked = body(json!({"Image": "bb", "CapabilityAdd": ["sys_time"], "CapabilityDrop": ["all"]}));
-    let kept = read(asked).unwrap().task.unwrap().container.unwrap();
-    assert_eq!([kept.cap_add, kept.cap_drop].concat(), ["sys_time", "all"]);
+fn service_capabilities_are_stored_as_spelled() {
+    let request = body(json!({"Image": "bb", "CapabilityAdd": ["sys_time"], "CapabilityDrop": ["all"]}));
+    let stored = read(request).unwrap().task.unwrap().container.unwrap();
+    assert_eq!([stored.cap_add, stored.cap_drop].concat(), ["sys_time", "all"]);
 }
 
 #[test]
-fn a_health_check_can_be_left_to_the_image_again() {
-    for (word, test) in [("NONE", None), ("CMD", Some(Vec::new()))] {
-        let mut check = HealthCheck { test: vec![word.to_owned()], start_period_ns: 7, ..HealthCheck::default() };
+fn service_health_check_can_be_reset_to_image_default() {
+    for (kind, test) in [("NONE", None), ("CMD", Some(Vec::new()))] {
+        let mut check = HealthCheck { test: vec![kind.to_owned()], start_period_ns: 7, ..HealthCheck::default() };
         merge_health_check(&mut check, &HealthConfig { test, start_period: Some(0), ..HealthConfig::default() });
         assert_eq!(check, HealthCheck::default());
     }

@@ -37,8 +37,8 @@ impl Engine {
     pub fn prune_builds(&self, filters: &Filters) -> Result<u64> {
         self.require_root()?;
         let cache = Cache::new(self.roots());
-        let is_meant = matches_prune_filters(filters, cache.last_used_at(), Timestamp::now())?;
-        let Some(_alone) = FileLock::attempt_existing(&cache.lock_path()).ok().flatten().filter(|_| is_meant) else {
+        let matches = matches_prune_filters(filters, cache.last_used_at(), Timestamp::now())?;
+        let Some(_lock) = FileLock::attempt_existing(&cache.lock_path()).ok().flatten().filter(|_| matches) else {
             return Ok(0);
         };
         let before = cache.size();
@@ -115,7 +115,7 @@ impl Cache {
         if self.is_under_disk_pressure() {
             return self.clear();
         }
-        // Containers of builds that were killed.
+        // Remove the containers left by killed builds.
         self.run_buildah(&["rm", "--all"]);
         let listed = self.run_buildah(&["images", "--noheading", "--format", "{{.Name}}:{{.Tag}}"]);
         let names: Vec<&str> = mutable_image_names(&listed).collect();
@@ -125,9 +125,9 @@ impl Cache {
     }
 
     /// Runs buildah and returns its output. Failures are ignored.
-    fn run_buildah(&self, words: &[&str]) -> String {
-        let told = self.new_buildah_command().args(words).stderr(Stdio::null()).output();
-        told.map(|told| String::from_utf8_lossy(&told.stdout).into_owned()).unwrap_or_default()
+    fn run_buildah(&self, args: &[&str]) -> String {
+        let result = self.new_buildah_command().args(args).stderr(Stdio::null()).output();
+        result.map(|result| String::from_utf8_lossy(&result.stdout).into_owned()).unwrap_or_default()
     }
 
     fn is_under_disk_pressure(&self) -> bool {
@@ -183,8 +183,8 @@ fn mutable_image_names(listed: &str) -> impl Iterator<Item = &str> {
 
 /// Whether to remove the cache because the disk is nearly full and the cache is larger than the free space. The size is
 /// slow to compute, so it is read only for a nearly full disk.
-fn should_evict_cache(free: u64, whole: u64, size: impl FnOnce() -> u64) -> bool {
-    free < whole / 10 && size() > free
+fn should_evict_cache(free: u64, total: u64, size: impl FnOnce() -> u64) -> bool {
+    free < total / 10 && size() > free
 }
 
 #[cfg(test)]
@@ -195,9 +195,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_mean_all_that_builds_have_left_or_nothing() {
+    fn build_prune_filters_match_whole_cache_or_nothing() {
         let second = |second| Timestamp::from_second(second).unwrap();
-        let is_meant = |key: &str, value: &str| {
+        let matches = |key: &str, value: &str| {
             let mut filters = Filters::default();
             filters.add(key, value);
             matches_prune_filters(&filters, second(10_000), second(20_000)).ok()
@@ -218,20 +218,21 @@ mod tests {
             ("label!", "a", Some(true)),
             ("mutable", "true", None),
         ] {
-            assert_eq!(is_meant(key, value), expected, "{key}={value}");
+            assert_eq!(matches(key, value), expected, "{key}={value}");
         }
         assert!(super::matches_prune_filters(&Filters::default(), second(2), second(1)).unwrap());
     }
 
     #[test]
-    fn names_are_forgotten_and_ids_are_not() {
-        let kept = cached_base_image_name(&ImageId(Digest::of(b"{}")));
-        let listed = format!("<none>:<none>\n{kept}:latest\ndocker.io/library/alpine:latest\nquay.io/x:<none>\n");
+    fn build_cache_cleanup_selects_mutable_tags_but_not_id_names() {
+        let cached_name = cached_base_image_name(&ImageId(Digest::of(b"{}")));
+        let listed =
+            format!("<none>:<none>\n{cached_name}:latest\ndocker.io/library/alpine:latest\nquay.io/x:<none>\n");
         assert_eq!(mutable_image_names(&listed).collect::<Vec<_>>(), ["docker.io/library/alpine:latest"]);
     }
 
     #[test]
-    fn a_cache_leaves_room_on_a_full_disk() {
+    fn build_cache_is_evicted_when_disk_is_nearly_full() {
         assert!(should_evict_cache(9, 100, || 10));
         assert!(!should_evict_cache(9, 100, || 9));
         assert!(!should_evict_cache(10, 100, || unreachable!("nobody waits for it without need")));

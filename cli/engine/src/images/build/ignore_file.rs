@@ -9,8 +9,8 @@ use super::BuildImage;
 pub(super) fn normalised_ignore_patterns(request: &BuildImage) -> Option<String> {
     let context = Path::new(&request.context);
     let dockerfile = request.values("file").next().unwrap_or("Dockerfile");
-    let own = [".dockerignore", ".containerignore"].map(|suffix| format!("{dockerfile}{suffix}"));
-    let mut preferred = own.iter().flat_map(|name| [PathBuf::from(name), context.join(name)]);
+    let per_dockerfile = [".dockerignore", ".containerignore"].map(|suffix| format!("{dockerfile}{suffix}"));
+    let mut preferred = per_dockerfile.iter().flat_map(|name| [PathBuf::from(name), context.join(name)]);
     if context.join(".containerignore").exists() || preferred.any(|path| path.exists()) {
         return None;
     }

@@ -19,13 +19,13 @@ pub(super) struct AuthFile {
 impl AuthFile {
     /// Holds `text` until it is dropped.
     pub(super) fn create(text: &str) -> Result<Self> {
-        let own = Path::new("/proc/self");
-        let make = || -> io::Result<Self> {
+        let proc_self = Path::new("/proc/self");
+        let create_memfd = || -> io::Result<Self> {
             let mut file = File::from(memfd_create(c"skep-logins", MFdFlags::MFD_CLOEXEC)?);
             file.write_all(text.as_bytes())?;
-            Ok(Self { file, process: fs::canonicalize(own)? })
+            Ok(Self { file, process: fs::canonicalize(proc_self)? })
         };
-        make().map_err(Error::file("keep credentials in", own))
+        create_memfd().map_err(Error::file("keep credentials in", proc_self))
     }
 
     /// The path at which other processes of this user can read the file.
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_program_reads_again_and_again_what_is_in_no_directory() {
+    fn build_auth_memfd_is_unlinked_and_rereadable_by_subprocess() {
         let logins = AuthFile::create("{}").unwrap();
         assert_eq!(Command::new("cat").args([logins.path(), logins.path()]).output().unwrap().stdout, b"{}{}");
         assert_eq!(fs::metadata(logins.path()).unwrap().nlink(), 0);

@@ -48,14 +48,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_run_by_the_program_under_the_name_of_its_other_command_line() {
+    fn buildah_runtime_flags_name_a_skep_oci_symlink_to_the_binary() {
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots { run_root: "/run/skep".into(), ..Roots::default() };
-        let words = StepContainers::for_build(&roots, Path::new("/a/builds/x"))
+        let flags = StepContainers::for_build(&roots, Path::new("/a/builds/x"))
             .runtime_flags(Path::new("/bin/skep"), directory.path());
         let link = directory.path().join("skep-oci");
         let runtime = format!("--runtime={}", link.display());
-        assert_eq!(words.unwrap(), [runtime, "--runtime-flag=root=/run/skep/builds/x".to_owned()]);
+        assert_eq!(flags.unwrap(), [runtime, "--runtime-flag=root=/run/skep/builds/x".to_owned()]);
         assert_eq!(link.read_link().unwrap(), Path::new("/bin/skep"));
     }
 }

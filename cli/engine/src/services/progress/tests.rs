@@ -36,16 +36,16 @@ fn message(service: Service, tasks: Vec<Task>) -> WatchServiceResponse {
 }
 
 fn seen(message: WatchServiceResponse) -> ServiceSnapshot {
-    let mut seen = ServiceSnapshot::default();
-    seen.apply_watch_message(message);
-    seen
+    let mut snapshot = ServiceSnapshot::default();
+    snapshot.apply_watch_message(message);
+    snapshot
 }
 
-/// A convergence, and what it said of the last look.
+/// A convergence tracker, and the events of its last evaluation.
 #[derive(Default)]
-struct Looks(Convergence, VecDeque<Event>);
+struct Poller(Convergence, VecDeque<Event>);
 
-impl Looks {
+impl Poller {
     fn at(&mut self, message: &WatchServiceResponse, now: Instant) -> bool {
         self.1.clear();
         self.0.evaluate_snapshot(&seen(message.clone()), now, &mut self.1).unwrap()
@@ -53,22 +53,22 @@ impl Looks {
 }
 
 #[test]
-fn converges_after_the_monitor_time() {
-    let (mut looks, start) = (Looks::default(), Instant::now());
+fn service_converges_after_monitor_period() {
+    let (mut tracker, start) = (Poller::default(), Instant::now());
     let starting = message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]);
-    assert!(!looks.at(&starting, start));
-    assert_eq!(looks.1.back(), Some(&Event::Overall { running: 1, expected: 2, rolling_back: false }));
+    assert!(!tracker.at(&starting, start));
+    assert_eq!(tracker.1.back(), Some(&Event::Overall { running: 1, expected: 2, rolling_back: false }));
     let running = message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Running, 7)]);
-    assert!(!looks.at(&running, start));
-    assert_eq!(looks.1.back(), Some(&Event::Verifying(5)));
-    assert!(!looks.at(&running, start + Duration::from_millis(3900)));
-    assert_eq!(looks.1.back(), Some(&Event::Verifying(2)));
-    assert!(looks.at(&running, start + Duration::from_secs(5)));
-    assert_eq!(looks.1.back(), Some(&Event::Converged("s".to_owned())));
+    assert!(!tracker.at(&running, start));
+    assert_eq!(tracker.1.back(), Some(&Event::Verifying(5)));
+    assert!(!tracker.at(&running, start + Duration::from_millis(3900)));
+    assert_eq!(tracker.1.back(), Some(&Event::Verifying(2)));
+    assert!(tracker.at(&running, start + Duration::from_secs(5)));
+    assert_eq!(tracker.1.back(), Some(&Event::Converged("s".to_owned())));
 }
 
 #[test]
-fn nobody_waits_for_what_will_not_come() {
+fn service_progress_ends_when_exited_task_will_not_restart() {
     let end = |state: TaskState, err: &str| {
         let mut service = service(1);
         let spec = service.spec.as_mut().unwrap().task.as_mut().unwrap();
@@ -79,11 +79,11 @@ fn nobody_waits_for_what_will_not_come() {
         if state != TaskState::Running {
             task.desired_state = TaskState::Shutdown.into();
         }
-        let (seen, mut convergence, start) =
+        let (snapshot, mut convergence, start) =
             (seen(message(service, vec![task])), Convergence::default(), Instant::now());
-        assert!(!convergence.evaluate_snapshot(&seen, start, &mut VecDeque::new()).unwrap());
+        assert!(!convergence.evaluate_snapshot(&snapshot, start, &mut VecDeque::new()).unwrap());
         convergence
-            .evaluate_snapshot(&seen, start + Duration::from_secs(5), &mut VecDeque::new())
+            .evaluate_snapshot(&snapshot, start + Duration::from_secs(5), &mut VecDeque::new())
             .map_err(|it| it.to_string())
     };
     assert_eq!(end(TaskState::Complete, ""), Ok(true));
@@ -92,109 +92,111 @@ fn nobody_waits_for_what_will_not_come() {
 }
 
 #[test]
-fn what_is_told_in_parts_comes_to_the_same() {
-    let part = |tasks, gone: &[&str]| WatchServiceResponse {
+fn service_snapshot_applies_incremental_and_full_watch_messages() {
+    let part = |tasks, removed: &[&str]| WatchServiceResponse {
         changes: true,
-        gone_task_ids: gone.iter().map(|id| (*id).to_owned()).collect(),
+        gone_task_ids: removed.iter().map(|id| (*id).to_owned()).collect(),
         ..message(service(2), tasks)
     };
-    let mut seen = seen(message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]));
-    let states = |seen: &ServiceSnapshot| seen.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
-    seen.apply_watch_message(part(vec![task(2, TaskState::Running, 7)], &[]));
-    assert_eq!(states(&seen), [TaskState::Running; 2]);
-    seen.apply_watch_message(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
-    assert_eq!(states(&seen), [TaskState::Running, TaskState::Starting]);
-    seen.apply_watch_message(message(service(2), vec![]));
-    assert!(states(&seen).is_empty(), "an earlier release tells all each time");
+    let mut snapshot = seen(message(service(2), vec![task(1, TaskState::Running, 7), task(2, TaskState::Starting, 7)]));
+    let states = |snapshot: &ServiceSnapshot| snapshot.tasks.values().map(|task| task.state()).collect::<Vec<_>>();
+    snapshot.apply_watch_message(part(vec![task(2, TaskState::Running, 7)], &[]));
+    assert_eq!(states(&snapshot), [TaskState::Running; 2]);
+    snapshot.apply_watch_message(part(vec![task(3, TaskState::Starting, 7)], &["t1"]));
+    assert_eq!(states(&snapshot), [TaskState::Running, TaskState::Starting]);
+    snapshot.apply_watch_message(message(service(2), vec![]));
+    assert!(states(&snapshot).is_empty(), "an earlier release tells all each time");
 }
 
 #[test]
-fn a_canary_is_waited_for_and_not_for_the_rest() {
-    let (mut looks, start) = (Looks::default(), Instant::now());
+fn service_progress_ends_once_canary_runs() {
+    let (mut tracker, start) = (Poller::default(), Instant::now());
     let mut waiting = service(2);
     let mut status = UpdateStatus { message: "1 of 2".to_owned(), ..UpdateStatus::default() };
     status.set_state(UpdateState::Canary);
     waiting.update_status = Some(status);
-    assert!(looks.at(&message(waiting, vec![task(1, TaskState::Running, 7), task(2, TaskState::Running, 3)]), start));
-    assert_eq!(looks.1, [Event::Canary("1 of 2".to_owned())]);
+    assert!(tracker.at(&message(waiting, vec![task(1, TaskState::Running, 7), task(2, TaskState::Running, 3)]), start));
+    assert_eq!(tracker.1, [Event::Canary("1 of 2".to_owned())]);
 }
 
 #[test]
-fn a_failure_starts_the_time_anew() {
-    let (mut looks, start) = (Looks::default(), Instant::now());
+fn task_failure_restarts_convergence_monitor_period() {
+    let (mut tracker, start) = (Poller::default(), Instant::now());
     let running = message(service(1), vec![task(1, TaskState::Running, 7)]);
-    looks.at(&running, start);
-    looks.at(&message(service(1), vec![task(1, TaskState::Failed, 7)]), start + Duration::from_secs(3));
-    assert_eq!(looks.1.back(), Some(&Event::Unstable));
-    looks.at(&running, start + Duration::from_secs(4));
-    assert!(!looks.at(&running, start + Duration::from_secs(6)));
+    tracker.at(&running, start);
+    tracker.at(&message(service(1), vec![task(1, TaskState::Failed, 7)]), start + Duration::from_secs(3));
+    assert_eq!(tracker.1.back(), Some(&Event::Unstable));
+    tracker.at(&running, start + Duration::from_secs(4));
+    assert!(!tracker.at(&running, start + Duration::from_secs(6)));
 }
 
 #[test]
-fn tasks_of_an_older_specification_do_not_count() {
-    let mut looks = Looks::default();
-    looks.at(&message(service(1), vec![task(1, TaskState::Running, 3)]), Instant::now());
-    assert_eq!(looks.1.back(), Some(&Event::Overall { running: 0, expected: 1, rolling_back: false }));
+fn service_progress_ignores_tasks_of_older_spec() {
+    let mut tracker = Poller::default();
+    tracker.at(&message(service(1), vec![task(1, TaskState::Running, 3)]), Instant::now());
+    assert_eq!(tracker.1.back(), Some(&Event::Overall { running: 0, expected: 1, rolling_back: false }));
 }
 
 #[test]
-fn nothing_wanted_is_converged() {
-    let mut looks = Looks::default();
-    looks.at(&message(service(0), Vec::new()), Instant::now());
-    assert_eq!(looks.1.back(), Some(&Event::Verifying(5)));
+fn service_with_zero_replicas_starts_verifying_immediately() {
+    let mut tracker = Poller::default();
+    tracker.at(&message(service(0), Vec::new()), Instant::now());
+    assert_eq!(tracker.1.back(), Some(&Event::Verifying(5)));
 }
 
 #[test]
-fn a_rollback_is_told_at_the_beginning_and_at_the_end() {
-    let (mut looks, start) = (Looks::default(), Instant::now());
-    let with = |state: UpdateState, words: &str| {
-        let status = UpdateStatus { state: state.into(), message: words.to_owned(), ..UpdateStatus::default() };
+fn service_progress_reports_rollback_start_once_and_completion() {
+    let (mut tracker, start) = (Poller::default(), Instant::now());
+    let with_status = |state: UpdateState, text: &str| {
+        let status = UpdateStatus { state: state.into(), message: text.to_owned(), ..UpdateStatus::default() };
         let service = Service { update_status: Some(status), ..service(1) };
         message(service, vec![task(1, TaskState::Running, 7)])
     };
-    looks.at(&with(UpdateState::RollbackStarted, "why"), start);
-    assert_eq!(looks.1.front(), Some(&Event::RollingBack("why".to_owned())));
-    looks.at(&with(UpdateState::RollbackStarted, "why"), start);
-    assert_ne!(looks.1.front(), Some(&Event::RollingBack("why".to_owned())), "once");
-    looks.at(&with(UpdateState::RollbackCompleted, "done"), start);
-    assert!(looks.at(&with(UpdateState::RollbackCompleted, "done"), start + Duration::from_secs(5)));
-    assert_eq!(looks.1.back(), Some(&Event::RolledBack("done".to_owned())));
+    tracker.at(&with_status(UpdateState::RollbackStarted, "why"), start);
+    assert_eq!(tracker.1.front(), Some(&Event::RollingBack("why".to_owned())));
+    tracker.at(&with_status(UpdateState::RollbackStarted, "why"), start);
+    assert_ne!(tracker.1.front(), Some(&Event::RollingBack("why".to_owned())), "once");
+    tracker.at(&with_status(UpdateState::RollbackCompleted, "done"), start);
+    assert!(tracker.at(&with_status(UpdateState::RollbackCompleted, "done"), start + Duration::from_secs(5)));
+    assert_eq!(tracker.1.back(), Some(&Event::RolledBack("done".to_owned())));
 }
 
 #[test]
-fn a_job_is_followed_until_it_is_done_or_has_failed_for_good() {
+fn job_progress_ends_on_completion_or_permanent_failure() {
     let mut job = service(0);
     let mode = ReplicatedJob { max_concurrent: 2, total_completions: 3 };
     job.spec.get_or_insert_default().mode = Some(service_spec::Mode::ReplicatedJob(mode));
     job.job_status = Some(JobStatus { iteration: 4, last_execution_ns: 1, ..JobStatus::default() });
-    let of = |iteration, slot, state| Task { job_iteration: Some(iteration), ..task(slot, state, 7) };
+    let job_task = |iteration, slot, state| Task { job_iteration: Some(iteration), ..task(slot, state, 7) };
     let (complete, running, failed) = (TaskState::Complete, TaskState::Running, TaskState::Failed);
-    let mut looks = Looks::default();
-    let begun = vec![of(3, 3, complete), of(4, 1, complete), of(4, 2, running)];
-    assert!(!looks.at(&message(job.clone(), begun), Instant::now()));
-    assert_eq!(looks.1[0], Event::Job(JobProgress { completed: 1, expected: 3, active: Some((1, 2)) }));
+    let mut tracker = Poller::default();
+    let started = vec![job_task(3, 3, complete), job_task(4, 1, complete), job_task(4, 2, running)];
+    assert!(!tracker.at(&message(job.clone(), started), Instant::now()));
+    assert_eq!(tracker.1[0], Event::Job(JobProgress { completed: 1, expected: 3, active: Some((1, 2)) }));
     let end = |last: Task| {
-        let tasks = vec![of(4, 1, complete), of(4, 2, complete), last];
-        let seen = seen(message(job.clone(), tasks));
+        let tasks = vec![job_task(4, 1, complete), job_task(4, 2, complete), last];
+        let snapshot = seen(message(job.clone(), tasks));
         let mut events = VecDeque::new();
         Convergence::default()
-            .evaluate_snapshot(&seen, Instant::now(), &mut events)
+            .evaluate_snapshot(&snapshot, Instant::now(), &mut events)
             .map(|ended| (ended, events.pop_back()))
     };
-    assert_eq!(end(of(4, 3, complete)).unwrap(), (true, Some(Event::JobComplete)));
-    assert!(!end(of(4, 3, failed)).unwrap().0, "it will be made again");
-    let given_up = Task { desired_state: TaskState::Shutdown.into(), ..of(4, 3, failed) };
-    let error = end(given_up).unwrap_err().to_string();
+    assert_eq!(end(job_task(4, 3, complete)).unwrap(), (true, Some(Event::JobComplete)));
+    assert!(!end(job_task(4, 3, failed)).unwrap().0, "it will be made again");
+    let abandoned = Task { desired_state: TaskState::Shutdown.into(), ..job_task(4, 3, failed) };
+    let error = end(abandoned).unwrap_err().to_string();
     assert_eq!(error, "the job failed: 1 out of 3 tasks did not complete");
-    let lost = Task { desired_state: TaskState::Shutdown.into(), ..of(4, 3, running) };
+    let lost = Task { desired_state: TaskState::Shutdown.into(), ..job_task(4, 3, running) };
     assert!(end(lost.clone()).is_err(), "it was given up with its node");
     job.spec.get_or_insert_default().mode = Some(service_spec::Mode::GlobalJob(GlobalJob::default()));
-    let on = |node: &str, task: Task| Task { slot: 0, node_id: node.to_owned(), ..task };
-    assert!(looks.at(&message(job, vec![on("a", of(4, 1, complete)), on("gone", lost)]), Instant::now()));
+    let on_node = |node: &str, task: Task| Task { slot: 0, node_id: node.to_owned(), ..task };
+    assert!(
+        tracker.at(&message(job, vec![on_node("a", job_task(4, 1, complete)), on_node("gone", lost)]), Instant::now())
+    );
 }
 
 #[test]
-fn a_paused_update_is_an_error() {
+fn service_progress_fails_on_paused_update() {
     let paused =
         UpdateStatus { state: UpdateState::Paused.into(), message: "why".to_owned(), ..UpdateStatus::default() };
     let service = Service { update_status: Some(paused), ..service(1) };
@@ -207,7 +209,7 @@ fn a_paused_update_is_an_error() {
 }
 
 #[tokio::test]
-async fn the_stream_ends_when_the_service_has_converged() {
+async fn progress_stream_ends_when_service_converges() {
     let mut brief = service(1);
     let update = UpdateConfig { monitor_ns: Some(1), ..UpdateConfig::default() };
     brief.spec.get_or_insert_default().update = Some(update);
@@ -217,7 +219,7 @@ async fn the_stream_ends_when_the_service_has_converged() {
         service: "s".to_owned(),
         watched: stream::once(async { Ok(running) }).chain(stream::pending()).boxed(),
         newest: ServiceSnapshot::default(),
-        is_told: false,
+        has_snapshot: false,
         tick: interval(TICK),
         convergence: Convergence::default(),
         events: VecDeque::new(),
@@ -232,13 +234,13 @@ async fn the_stream_ends_when_the_service_has_converged() {
 }
 
 #[tokio::test]
-async fn a_manager_that_goes_away_is_an_error() {
+async fn progress_stream_fails_when_manager_disconnects() {
     let mut follower = ProgressStream {
         swarm: None,
         service: "s".to_owned(),
         watched: stream::empty().boxed(),
         newest: ServiceSnapshot::default(),
-        is_told: false,
+        has_snapshot: false,
         tick: interval(TICK),
         convergence: Convergence::default(),
         events: VecDeque::new(),
@@ -250,21 +252,21 @@ async fn a_manager_that_goes_away_is_an_error() {
 }
 
 #[test]
-fn nobody_waits_for_a_global_service_whose_nodes_are_all_paused() {
+fn global_service_progress_fails_when_all_nodes_are_paused() {
     use skep_cluster::api::{GlobalService, Node, NodeAvailability, NodeSpec};
     let end = |second: NodeAvailability| {
         let mut global = service(0);
         global.spec.get_or_insert_default().mode = Some(service_spec::Mode::Global(GlobalService::default()));
-        let mut told = message(global, Vec::new());
+        let mut response = message(global, Vec::new());
         for (id, availability) in [("a", NodeAvailability::Pause), ("b", second)] {
             let spec = Some(NodeSpec { availability: availability.into(), ..NodeSpec::default() });
-            told.nodes.push(Node { id: id.to_owned(), spec, ..Node::default() });
-            told.tasks.push(Task { id: id.to_owned(), node_id: id.to_owned(), ..task(0, TaskState::Running, 3) });
+            response.nodes.push(Node { id: id.to_owned(), spec, ..Node::default() });
+            response.tasks.push(Task { id: id.to_owned(), node_id: id.to_owned(), ..task(0, TaskState::Running, 3) });
         }
-        let (seen, mut convergence, start) = (seen(told), Convergence::default(), Instant::now());
-        assert!(!convergence.evaluate_snapshot(&seen, start, &mut VecDeque::new()).unwrap());
+        let (snapshot, mut convergence, start) = (seen(response), Convergence::default(), Instant::now());
+        assert!(!convergence.evaluate_snapshot(&snapshot, start, &mut VecDeque::new()).unwrap());
         convergence
-            .evaluate_snapshot(&seen, start + Duration::from_secs(5), &mut VecDeque::new())
+            .evaluate_snapshot(&snapshot, start + Duration::from_secs(5), &mut VecDeque::new())
             .map_err(|it| it.to_string())
     };
     assert_eq!(end(NodeAvailability::Active), Ok(false));

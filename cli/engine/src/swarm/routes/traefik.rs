@@ -111,17 +111,17 @@ impl Swarm {
     /// Replaces the imported configuration, and returns whether it has. Adds the routes that regress to the report.
     ///
     /// # Errors
-    /// The configuration is too large, another import has finished since `seen` was read, or a manager is too old.
+    /// The configuration is too large, another import has finished since `observed` was read, or a manager is too old.
     pub async fn import_traefik(
         &self,
-        seen: &RouteContext,
+        observed: &RouteContext,
         Configuration { static_options, dynamic_options }: Configuration,
         mode: ImportMode,
         report: &mut Report,
     ) -> Result<bool> {
         let request = SetTraefikConfigRequest {
             config: Some(api::TraefikConfig { static_options, dynamic_options }),
-            seen_version: seen.version,
+            seen_version: observed.version,
             force: mode == ImportMode::Force,
             dry_run: mode == ImportMode::DryRun || mode == ImportMode::IfSafe && report.is_incomplete,
         };
