@@ -62,7 +62,7 @@ pub(crate) fn container_config(
         network,
         endpoints,
         ports: host_mode_port_mappings(task),
-        // A task is one-shot: the orchestrator makes the next one.
+        // A task is one-shot: the orchestrator creates its replacement.
         restart: RestartPolicy::No,
         limits: to_container_limits(spec),
         cap_add: container.cap_add.clone(),
@@ -99,7 +99,7 @@ pub(crate) fn container_config(
 /// The labels of a task's container.
 pub fn task_container_labels(task: &Task) -> BTreeMap<String, String> {
     let name = task_container_name(task);
-    let own = [
+    let swarm_labels = [
         ("com.docker.swarm.node.id", task.node_id.as_str()),
         ("com.docker.swarm.service.id", task.service_id.as_str()),
         ("com.docker.swarm.service.name", task.service_annotations.name.as_str()),
@@ -108,15 +108,15 @@ pub fn task_container_labels(task: &Task) -> BTreeMap<String, String> {
         ("com.docker.swarm.task.name", name.as_str()),
     ];
     let mut labels = task.spec.container.labels.clone();
-    labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    labels.extend(swarm_labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     labels
 }
 
-/// `DOCKER_RESOURCE_KIND` with the names of the units that the task was given, or with their number.
-fn generic_resource_env_vars(given: &Resources) -> Vec<String> {
+/// `DOCKER_RESOURCE_KIND` variables, with the names or the count of the units assigned to the task.
+fn generic_resource_env_vars(assigned: &Resources) -> Vec<String> {
     let variable = |kind: &String, value: String| format!("DOCKER_RESOURCE_{}={value}", kind.to_uppercase());
-    let named = given.named.iter().map(|(kind, units)| variable(kind, units.names.join(",")));
-    named.chain(given.generic.iter().map(|(kind, count)| variable(kind, count.to_string()))).collect()
+    let named = assigned.named.iter().map(|(kind, units)| variable(kind, units.names.join(",")));
+    named.chain(assigned.generic.iter().map(|(kind, count)| variable(kind, count.to_string()))).collect()
 }
 
 fn non_empty(text: &str) -> Option<String> {
@@ -142,17 +142,17 @@ fn build_network_endpoints(
             endpoints.push((false, local));
             continue;
         }
-        // The assignment of the network comes with the task's; until it has, the task waits.
-        let known = assigned(id)
+        // The network's assignment arrives with the task's; the task waits until then.
+        let info = assigned(id)
             .ok_or_else(|| ExecutorError::Temporary(format!("network {id} has not reached this node yet")))?;
-        if known.own {
-            let own = EndpointConfig {
+        if info.is_local {
+            let local_endpoint = EndpointConfig {
                 network: id.to_string(),
-                network_name: Some(known.name),
+                network_name: Some(info.name),
                 aliases: attached.aliases.clone(),
                 ..EndpointConfig::default()
             };
-            endpoints.push((false, own));
+            endpoints.push((false, local_endpoint));
             continue;
         }
         let address = attached.address.split('/').next().unwrap_or_default();
@@ -162,18 +162,18 @@ fn build_network_endpoints(
         let endpoint = EndpointConfig {
             network: id.to_string(),
             overlay: true,
-            network_name: Some(known.name),
+            network_name: Some(info.name),
             address: Some(address),
             aliases: attached.aliases.clone(),
-            published: if known.ingress { ingress_published_ports(task) } else { Vec::new() },
-            route_ports: if known.ingress { route_ports(task) } else { Vec::new() },
+            published: if info.ingress { ingress_published_ports(task) } else { Vec::new() },
+            route_ports: if info.ingress { route_ports(task) } else { Vec::new() },
             ..EndpointConfig::default()
         };
-        endpoints.push((known.ingress, endpoint));
+        endpoints.push((info.ingress, endpoint));
     }
     for (_, endpoint) in &mut endpoints {
-        let asked = task.spec.networks.iter().find(|asked| asked.target.as_str() == endpoint.network);
-        let options = asked.map(|asked| asked.driver_opts.clone()).unwrap_or_default();
+        let requested = task.spec.networks.iter().find(|requested| requested.target.as_str() == endpoint.network);
+        let options = requested.map(|requested| requested.driver_opts.clone()).unwrap_or_default();
         (endpoint.interface, endpoint.sysctls) =
             parse_interface_options(options).map_err(|error| ExecutorError::Fatal(error.to_string()))?;
     }
@@ -222,8 +222,8 @@ fn host_mode_port_mappings(task: &Task) -> Vec<PortMapping> {
 }
 
 fn build_mount_specs(container: &ContainerSpec, facts: &TemplateContext) -> Result<Vec<MountSpec>, ExecutorError> {
-    let one = |given: &Mount| {
-        let mut spec = mount::from_proto_mount(given);
+    let one = |proto_mount: &Mount| {
+        let mut spec = mount::from_proto_mount(proto_mount);
         if spec.kind == mount::Kind::Bind {
             spec.relabel =
                 mount::relabel::from_container_labels(&container.labels, &spec.source).map_err(ExecutorError::Fatal)?;
@@ -256,7 +256,7 @@ fn to_container_limits(spec: &TaskSpec) -> Limits {
         memory: positive(limits.memory_bytes),
         memory_reservation: positive(reserved.memory_bytes),
         pids: positive(spec.resources.limit_pids),
-        // A container's limit is of memory and swap together.
+        // A container's swap limit covers memory plus swap.
         memory_swap: spec.resources.swap_bytes.map(|swap| match swap {
             0.. => limits.memory_bytes.saturating_add(swap),
             _ => -1,
@@ -269,25 +269,25 @@ fn to_container_limits(spec: &TaskSpec) -> Limits {
 
 /// The update that brings a container's limits to its task's; `None` if they match. A removed limit is set to the
 /// maximum.
-pub(crate) fn compute_limits_update(present: &Limits, spec: &TaskSpec) -> Option<Limits> {
-    let wanted = to_container_limits(spec);
-    let changed = |present: Option<i64>, wanted: Option<i64>, none: i64| {
-        let (present, wanted) = (present.unwrap_or(none), wanted.unwrap_or(none));
-        (present != wanted).then_some(wanted)
+pub(crate) fn compute_limits_update(current: &Limits, spec: &TaskSpec) -> Option<Limits> {
+    let desired = to_container_limits(spec);
+    let changed = |current: Option<i64>, desired: Option<i64>, none: i64| {
+        let (current, desired) = (current.unwrap_or(none), desired.unwrap_or(none));
+        (current != desired).then_some(desired)
     };
-    let cpus = changed(present.nano_cpus, wanted.nano_cpus, 0);
+    let cpus = changed(current.nano_cpus, desired.nano_cpus, 0);
     // Swap follows memory: without a memory limit there is no swap limit.
     let memory = |limits: &Limits| match limits.cgroup.memory {
         None | Some(i64::MAX) => (i64::MAX, Some(-1)),
         Some(memory) => (memory, limits.cgroup.memory_swap),
     };
-    let memory = Some(memory(&wanted)).filter(|wanted| *wanted != memory(present));
+    let memory = Some(memory(&desired)).filter(|desired| *desired != memory(current));
     let limits = Limits {
         nano_cpus: cpus.filter(|cpus| *cpus > 0),
         cgroup: CgroupLimits {
             memory: memory.map(|(memory, _)| memory),
             memory_swap: memory.and_then(|(_, swap)| swap),
-            pids: changed(present.cgroup.pids, wanted.cgroup.pids, -1),
+            pids: changed(current.cgroup.pids, desired.cgroup.pids, -1),
             cpu_quota: cpus.filter(|cpus| *cpus == 0).map(|_| -1),
             ..CgroupLimits::default()
         },
@@ -323,8 +323,8 @@ fn to_runtime_device(device: &ModelDevice) -> Device {
 }
 
 fn build_cdi_device_request(container: &ContainerSpec) -> Option<DeviceRequest> {
-    let named = container.devices.iter().filter(|device| device.is_named());
-    let names: Vec<String> = named.map(|device| device.source.clone()).collect();
+    let cdi_devices = container.devices.iter().filter(|device| device.is_named());
+    let names: Vec<String> = cdi_devices.map(|device| device.source.clone()).collect();
     (!names.is_empty()).then(|| DeviceRequest::of_names(names))
 }
 
@@ -340,7 +340,7 @@ pub(crate) struct AssignedNetworkInfo {
     pub(crate) name: String,
     pub(crate) ingress: bool,
     /// Not an overlay: this host allocates its addresses.
-    pub(crate) own: bool,
+    pub(crate) is_local: bool,
 }
 
 #[cfg(test)]
@@ -395,11 +395,11 @@ mod tests {
     }
 
     fn known(id: &str) -> Option<AssignedNetworkInfo> {
-        Some(AssignedNetworkInfo { name: format!("{id}-net"), ingress: id == "ing", own: false })
+        Some(AssignedNetworkInfo { name: format!("{id}-net"), ingress: id == "ing", is_local: false })
     }
 
     #[test]
-    fn a_task_becomes_a_container() {
+    fn swarm_task_converts_to_container_config() {
         let config = container_config(&task(), "host1", known).unwrap();
         assert_eq!(config.name.as_deref(), Some("web.3.t1"));
         assert_eq!(config.env, ["WHO=host1"]);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_is_called_and_set_as_its_network_is_asked_for() {
+    fn task_network_driver_options_set_interface_name_and_sysctls() {
         let mut task = task();
         let options = [
             ("com.docker.network.endpoint.ifname", "lan0"),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_mounted_by_the_names_that_are_meant() {
+    fn task_image_mount_source_expands_templates() {
         let mut task = task();
         let mut tools = Mount { source: "tools:{{.Service.Name}}".to_owned(), ..Mount::default() };
         tools.set_type(MountType::Image);
@@ -441,15 +441,15 @@ mod tests {
     }
 
     #[test]
-    fn limits_come_and_go() {
+    fn task_limits_update_adds_and_removes_limits() {
         let mut spec = TaskSpec::default();
         let none = to_container_limits(&spec);
         assert_eq!(compute_limits_update(&none, &spec), None);
         spec.resources.limits.memory_bytes = 64 << 20;
         spec.resources.limits.nano_cpus = 500_000_000;
-        let given = compute_limits_update(&none, &spec).unwrap();
+        let added = compute_limits_update(&none, &spec).unwrap();
         assert_eq!(
-            (given.cgroup.memory, given.nano_cpus, given.cgroup.pids),
+            (added.cgroup.memory, added.nano_cpus, added.cgroup.pids),
             (Some(64 << 20), Some(500_000_000), None)
         );
         assert_eq!(compute_limits_update(&to_container_limits(&spec), &spec), None);
@@ -457,18 +457,21 @@ mod tests {
         spec.resources.swap_bytes = Some(1 << 20);
         let swapping = compute_limits_update(&without_swap, &spec).unwrap().cgroup;
         assert_eq!((swapping.memory, swapping.memory_swap), (Some(64 << 20), Some(65 << 20)), "of both together");
-        let taken = compute_limits_update(&to_container_limits(&spec), &TaskSpec::default()).unwrap();
-        assert_eq!((taken.cgroup.memory, taken.nano_cpus, taken.cgroup.cpu_quota), (Some(i64::MAX), None, Some(-1)));
-        assert_eq!(taken.cgroup.memory_swap, Some(-1));
+        let removed = compute_limits_update(&to_container_limits(&spec), &TaskSpec::default()).unwrap();
+        assert_eq!(
+            (removed.cgroup.memory, removed.nano_cpus, removed.cgroup.cpu_quota),
+            (Some(i64::MAX), None, Some(-1))
+        );
+        assert_eq!(removed.cgroup.memory_swap, Some(-1));
     }
 
     #[test]
-    fn a_network_that_is_not_here_yet_is_waited_for() {
+    fn task_with_unassigned_network_gets_retryable_error() {
         assert!(container_config(&task(), "host1", |_| None).unwrap_err().is_retryable());
     }
 
     #[test]
-    fn the_hosts_network_is_no_overlay() {
+    fn task_on_host_network_uses_host_network_mode() {
         let mut task = task();
         let network = NetworkAttachmentSpec { target: "host".into(), ..NetworkAttachmentSpec::default() };
         task.spec.networks = vec![network];

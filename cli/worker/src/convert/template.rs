@@ -9,26 +9,26 @@ use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_refe
 use skep_common::template::{self, Compiled, Lookup};
 
 /// The total output limit for one task's templates: each is bounded, but there can be thousands.
-const MADE_BYTES_MAX: usize = 64 << 20;
+const RENDERED_BYTES_MAX: usize = 64 << 20;
 
 /// The data available to one task's templates, and the number of bytes rendered so far.
 pub struct TemplateContext {
-    named: Value,
-    made: AtomicUsize,
+    values: Value,
+    rendered_bytes: AtomicUsize,
 }
 
 impl TemplateContext {
     /// Creates the context for a task on the node with this hostname.
     pub fn new(task: &Task, hostname: &str) -> Self {
-        Self { named: task.template_facts(hostname, std::env::consts::ARCH), made: AtomicUsize::new(0) }
+        Self { values: task.template_facts(hostname, std::env::consts::ARCH), rendered_bytes: AtomicUsize::new(0) }
     }
 
     fn render(&self, template: &Compiled) -> Result<String, String> {
-        if self.made.load(Ordering::Relaxed) > MADE_BYTES_MAX {
-            return Err(format!("the task's templates expand to more than {MADE_BYTES_MAX} bytes in total"));
+        if self.rendered_bytes.load(Ordering::Relaxed) > RENDERED_BYTES_MAX {
+            return Err(format!("the task's templates expand to more than {RENDERED_BYTES_MAX} bytes in total"));
         }
-        let text = template.render(&self.named)?;
-        self.made.fetch_add(text.len(), Ordering::Relaxed);
+        let text = template.render(&self.values)?;
+        self.rendered_bytes.fetch_add(text.len(), Ordering::Relaxed);
         Ok(text)
     }
 
@@ -46,12 +46,16 @@ impl TemplateContext {
     pub(crate) fn render_secrets_and_configs(
         &self,
         task: &Task,
-        blobs: &[Arc<AssignedBlob>],
+        assigned: &[Arc<AssignedBlob>],
     ) -> Vec<Result<Vec<u8>, ExecutorError>> {
-        blobs
+        assigned
             .iter()
-            .map(|blob| {
-                if blob.is_template { self.render_secret_or_config(task, blob, blobs) } else { Ok(blob.data.to_vec()) }
+            .map(|item| {
+                if item.is_template {
+                    self.render_secret_or_config(task, item, assigned)
+                } else {
+                    Ok(item.data.to_vec())
+                }
             })
             .collect()
     }
@@ -59,24 +63,24 @@ impl TemplateContext {
     fn render_secret_or_config(
         &self,
         task: &Task,
-        blob: &AssignedBlob,
+        item: &AssignedBlob,
         all: &[Arc<AssignedBlob>],
     ) -> Result<Vec<u8>, ExecutorError> {
-        let is_open = blob.kind() == BlobKind::Config;
-        let failed = |words: Option<&str>| {
-            let words = words.filter(|_| is_open).map(|words| format!(": {words}")).unwrap_or_default();
-            ExecutorError::Fatal(format!("{} {} cannot be expanded{words}", blob.kind(), blob.name))
+        let is_public = item.kind() == BlobKind::Config;
+        let failed = |message: Option<&str>| {
+            let message = message.filter(|_| is_public).map(|message| format!(": {message}")).unwrap_or_default();
+            ExecutorError::Fatal(format!("{} {} cannot be expanded{message}", item.kind(), item.name))
         };
-        let text = std::str::from_utf8(&blob.data).map_err(|_| failed(Some("it is not text")))?;
+        let text = std::str::from_utf8(&item.data).map_err(|_| failed(Some("it is not text")))?;
         let missing = Arc::new(OnceLock::<(&str, String)>::new());
-        let lookup = |name: &'static str, known: Vec<(String, String)>| {
+        let lookup = |name: &'static str, entries: Vec<(String, String)>| {
             let missing = Arc::clone(&missing);
-            let find = move |wanted: &str| match known.iter().find(|(key, _)| key == wanted) {
+            let find = move |lookup_key: &str| match entries.iter().find(|(key, _)| key == lookup_key) {
                 Some((_, value)) => Ok(value.clone()),
-                // As docker has it.
+                // As in Docker, an unset variable expands to an empty string.
                 None if name == "env" => Ok(String::new()),
                 None => {
-                    missing.set((name, wanted.to_owned())).ok();
+                    missing.set((name, lookup_key.to_owned())).ok();
                     Err("not found".to_owned())
                 }
             };
@@ -88,9 +92,9 @@ impl TemplateContext {
             lookup(config, text_blobs_by_target(task, all, BlobKind::Config)),
             lookup(env, self.expand_env_vars(task)?),
         ];
-        let template = template::compile_with_lookups(text, lookups).map_err(|words| failed(Some(&words)))?;
-        let filled = self.render(&template).map_err(|words| {
-            let costly = words.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
+        let template = template::compile_with_lookups(text, lookups).map_err(|message| failed(Some(&message)))?;
+        let filled = self.render(&template).map_err(|message| {
+            let costly = message.contains(template::TOO_COSTLY).then_some(template::TOO_COSTLY);
             let missing = missing.get().map(|(kind, target)| target_not_found_message(kind, target, text));
             failed(missing.as_deref().or(costly))
         })?;
@@ -117,10 +121,10 @@ fn target_not_found_message(kind: &str, target: &str, template: &str) -> String 
 }
 
 /// A task's secrets or configs by target. Only text ones, since binary data cannot be part of a template.
-fn text_blobs_by_target(task: &Task, blobs: &[Arc<AssignedBlob>], wanted: BlobKind) -> Vec<(String, String)> {
-    let all = blob_references(&task.spec.container).zip(blobs).filter(|((kind, _), _)| *kind == wanted);
-    let text = |((_, reference), blob): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
-        Some((reference.target.clone(), String::from_utf8(blob.data.to_vec()).ok()?))
+fn text_blobs_by_target(task: &Task, assigned: &[Arc<AssignedBlob>], kind_filter: BlobKind) -> Vec<(String, String)> {
+    let all = blob_references(&task.spec.container).zip(assigned).filter(|((kind, _), _)| *kind == kind_filter);
+    let text = |((_, reference), item): ((BlobKind, &BlobReference), &Arc<AssignedBlob>)| {
+        Some((reference.target.clone(), String::from_utf8(item.data.to_vec()).ok()?))
     };
     all.filter_map(text).collect()
 }
@@ -135,7 +139,7 @@ mod tests {
     use skep_cluster::model::Annotations;
 
     #[test]
-    fn expands_what_docker_expands() {
+    fn task_templates_expand_node_service_and_task_fields() {
         let task = Task {
             id: "t1".into(),
             slot: 2,
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_names_what_its_task_has_and_no_error_shows_it() {
+    fn config_template_reads_task_secrets_without_leaking_them_in_errors() {
         let reference = |name: &str| BlobReference { target: name.to_owned(), ..BlobReference::default() };
         let mut task = Task {
             service_annotations: Annotations { name: "web".to_owned(), ..Annotations::default() },
@@ -163,7 +167,7 @@ mod tests {
         task.spec.container.configs = vec![reference("app")];
         task.spec.container.env = vec!["WHO={{.Node.Hostname}}".to_owned()];
         let facts = TemplateContext::new(&task, "host1");
-        let blob = |kind: BlobKind, text: &str, is_template| {
+        let item = |kind: BlobKind, text: &str, is_template| {
             Arc::new(AssignedBlob {
                 kind: kind.into(),
                 name: "it".to_owned(),
@@ -173,8 +177,11 @@ mod tests {
             })
         };
         let app = |text: &str| {
-            let blobs = [blob(BlobKind::Secret, "hunter2", false), blob(BlobKind::Config, text, true)];
-            facts.render_secrets_and_configs(&task, &blobs).remove(1).map(|content| String::from_utf8(content).unwrap())
+            let assigned = [item(BlobKind::Secret, "hunter2", false), item(BlobKind::Config, text, true)];
+            facts
+                .render_secrets_and_configs(&task, &assigned)
+                .remove(1)
+                .map(|content| String::from_utf8(content).unwrap())
         };
         let text = r#"{{.Service.Name}}:{{secret "password"}}@{{env "WHO"}}{{env "NONE"}}"#;
         assert_eq!(app(text).unwrap(), "web:hunter2@host1");
@@ -192,7 +199,7 @@ mod tests {
             let error = app(hostile).unwrap_err().to_string();
             assert!(!error.contains("hunter2"), "{hostile}: {error}");
         }
-        let secret = [blob(BlobKind::Secret, "{{hunter2}}", true), blob(BlobKind::Config, "", false)];
+        let secret = [item(BlobKind::Secret, "{{hunter2}}", true), item(BlobKind::Config, "", false)];
         let error = facts.render_secrets_and_configs(&task, &secret).remove(0).unwrap_err().to_string();
         assert_eq!(error, "secret it cannot be expanded");
     }

@@ -16,7 +16,7 @@ use super::task_to_container;
 pub fn validate_container_spec(spec: &ServiceSpec) -> Result<()> {
     let mut task = TaskSpec::from(spec.task.clone().unwrap_or_default());
     check_interfaces(&task)?;
-    // Networks are looked for where they are known.
+    // Networks are validated elsewhere, where they can be resolved.
     task.networks.clear();
     let task = Task {
         id: "task".into(),
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_read_before_a_node_has_to() {
+    fn service_validation_rejects_invalid_templates() {
         for good in ["A={{.Node.Hostname}}-{{.Task.Slot}}", "A={{index .Service.Labels \"tier\"}}", "A=}}"] {
             assert_eq!(checked(|_, container| container.env.push(good.to_owned())), Ok(()), "{good}");
         }
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn interfaces_have_names_and_settings_that_can_be() {
+    fn service_validation_checks_interface_names_and_sysctls() {
         let attached = |option: &str, value: &str| {
             let driver_opts = [(format!("com.docker.network.endpoint.{option}"), value.to_owned())].into();
             NetworkAttachmentSpec { target: "app".to_owned(), driver_opts, ..NetworkAttachmentSpec::default() }
@@ -94,18 +94,18 @@ mod tests {
         let lan = attached("ifname", "lan0");
         assert_eq!(check(&[attached("speed", "1")]), Ok(()), "unknown options are kept, as in Docker");
         assert_eq!(check(&[lan.clone(), attached("sysctls", "net.ipv4.conf.IFNAME.forwarding=1")]), Ok(()));
-        for (networks, words) in [
+        for (networks, expected) in [
             (vec![lan.clone(), lan], "two interfaces of a container cannot be called lan0"),
             (vec![attached("ifname", "lo")], "invalid interface name \"lo\""),
             (vec![attached("sysctls", "net.ipv4.conf.eth0.forwarding=1")], "unrecognised network interface sysctl"),
         ] {
             let error = check(&networks).unwrap_err();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn what_every_node_would_refuse_is_refused() {
+    fn service_validation_rejects_container_spec_that_no_node_can_run() {
         let option = |name: &str, value: &str| {
             let options = [(name.to_owned(), value.to_owned())].into();
             checked(|task, _| task.log_driver = Some(LogDriver { name: "json-file".to_owned(), options }))

@@ -32,7 +32,7 @@ use crate::ports::to_api_protocol;
 /// How often to poll a shim whose exit cannot be awaited: a killed shim writes nothing.
 const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a task waits in silence for its networks.
+/// How long a task waits for its networks before it reports the delay.
 const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The polling interval when the container cannot be watched.
@@ -40,9 +40,9 @@ const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The handle of one task's container.
 pub(super) struct TaskController {
-    machine: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     task: Arc<Task>,
-    /// Kept between waits, so that nothing that happens in between is missed.
+    /// Retained between waits, so that no change in between is missed.
     watched: tokio::sync::Mutex<Option<Arc<DirectoryWatch>>>,
     shim: Arc<Mutex<Shim>>,
     /// Held while the container is created or removed, so that a removal waits for a creation whose future was dropped.
@@ -55,15 +55,15 @@ pub(super) struct TaskController {
 #[derive(Clone, Copy, Default)]
 struct Shim {
     /// The PID at the last observation.
-    seen: Option<i32>,
+    observed: Option<i32>,
     /// The PID whose exit was already reported, even if the container's state still names it.
     ended: Option<i32>,
 }
 
 impl TaskController {
-    pub(super) fn new(machine: Arc<ExecutorState>, task: Arc<Task>) -> Self {
+    pub(super) fn new(executor: Arc<ExecutorState>, task: Arc<Task>) -> Self {
         Self {
-            machine,
+            executor,
             task,
             watched: tokio::sync::Mutex::default(),
             shim: Arc::default(),
@@ -91,26 +91,26 @@ impl TaskController {
     where
         W: FnOnce(&ExecutorState, Option<String>) -> Result<T, ExecutorError>,
     {
-        let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
-        move || work(&machine, machine.find_task_container(&task)?)
+        let (executor, task) = (Arc::clone(&self.executor), Arc::clone(&self.task));
+        move || work(&executor, executor.find_task_container(&task)?)
     }
 
     /// The container's id, if there is one.
     async fn container_id(&self) -> Result<Option<String>, ExecutorError> {
-        self.machine.looks.run_with_permit(self.bind_work_to_container(|_, id| Ok(id))).await
+        self.executor.observations.run_with_permit(self.bind_work_to_container(|_, id| Ok(id))).await
     }
 
     /// Whether this is a one-off task without a client. Its container must not run then.
     fn lacks_client(&self) -> bool {
-        is_one_off(&self.task.service_annotations) && !self.machine.one_off_clients.is_attached(&self.task.id)
+        is_one_off(&self.task.service_annotations) && !self.executor.one_off_clients.is_attached(&self.task.id)
     }
 
-    /// Returns when the shim may have ended.
+    /// Returns when the shim may have exited.
     async fn wait_for_shim_exit(&self) {
         let shim = || self.shim.lock().unwrap_or_else(PoisonError::into_inner);
-        let Shim { seen, ended } = *shim();
-        match seen.filter(|_| seen != ended) {
-            Some(pid) if watch::wait_for_exit(pid).await.is_ok() => shim().ended = seen,
+        let Shim { observed, ended } = *shim();
+        match observed.filter(|_| observed != ended) {
+            Some(pid) if watch::wait_for_exit(pid).await.is_ok() => shim().ended = observed,
             _ => tokio::time::sleep(SHIM_POLL_INTERVAL).await,
         }
     }
@@ -122,12 +122,13 @@ impl TaskController {
         if container.pre_stop.is_empty() {
             return Ok(None);
         }
-        let running = self.with_container(|machine, id| {
-            let runs = |id: &String| machine.runtime.record(id).is_ok_and(|(_, state)| state.status == Status::Running);
+        let running = self.with_container(|executor, id| {
+            let runs =
+                |id: &String| executor.runtime.record(id).is_ok_and(|(_, state)| state.status == Status::Running);
             Ok(id.filter(runs))
         });
         match running.await? {
-            Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.machine, &id, container).await)),
+            Some(id) => Ok(Some(hooks::run_pre_stop_hooks(&self.executor, &id, container).await)),
             None => Ok(None),
         }
     }
@@ -136,20 +137,20 @@ impl TaskController {
     /// [`task_to_container::container_config`] reports the missing one.
     async fn wait_for_networks(&self) -> Result<(), ExecutorError> {
         let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
-        let wanted = || {
+        let required = || {
             let ids = self.task.networks.iter().map(|network| &network.network_id);
             ids.filter(|id| !PREDEFINED_NETWORKS.contains(&id.as_str()))
         };
         loop {
             let reason = {
-                let known = self.machine.lock_networks();
-                if let Some(reason) = wanted().find_map(|id| known.refused.get(id)) {
+                let networks = self.executor.lock_networks();
+                if let Some(reason) = required().find_map(|id| networks.refused.get(id)) {
                     return Err(ExecutorError::Fatal(reason.clone()));
                 }
-                if wanted().all(|id| known.here.contains_key(id)) {
+                if required().all(|id| networks.configured.contains_key(id)) {
                     return Ok(());
                 }
-                wanted().find_map(|id| known.failed.get(id)).or(known.error.as_ref()).cloned()
+                required().find_map(|id| networks.failed.get(id)).or(networks.error.as_ref()).cloned()
             };
             if tokio::time::Instant::now() >= deadline {
                 return reason.map_or(Ok(()), |reason| Err(ExecutorError::Fatal(reason)));
@@ -166,11 +167,11 @@ impl Controller for TaskController {
             return Ok(());
         }
         let set_cause = self.cause_setter();
-        ensure_task_images(&self.machine, &self.task, registry_auth)
+        ensure_task_images(&self.executor, &self.task, registry_auth)
             .await
             .inspect_err(|_| set_cause(TaskReason::ImageUnavailable.into()))?;
         self.wait_for_networks().await.inspect_err(|_| set_cause(TaskReason::NetworkUnavailable.into()))?;
-        let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
+        let (executor, task, removed) = (Arc::clone(&self.executor), Arc::clone(&self.task), Arc::clone(&self.removed));
         let create = move || {
             let removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             if *removed {
@@ -178,70 +179,78 @@ impl Controller for TaskController {
                     "cannot create the container: the task was removed from this node".to_owned(),
                 ));
             }
-            machine.run_if_still_in_swarm(|| {
-                probe::check_task_data(&machine.runtime, &task, &set_cause)?;
+            executor.run_if_still_in_swarm(|| {
+                probe::check_task_data(&executor.runtime, &task, &set_cause)?;
                 if is_one_off(&task.service_annotations) {
-                    one_off::require_existing_volumes(&machine.runtime, &task)?;
+                    one_off::require_existing_volumes(&executor.runtime, &task)?;
                 }
                 let config = task_to_container::container_config(&task, &hostname(), |network| {
-                    machine.assigned_network(network)
+                    executor.assigned_network(network)
                 })?;
-                let created = machine.runtime.create_for_start(&config).map_err(from_runtime_error)?;
+                let created = executor.runtime.create_for_start(&config).map_err(from_runtime_error)?;
                 tracing::debug!(container.id = %created.id, "created");
-                machine.set_task_container(&task, Some(created.id));
+                executor.set_task_container(&task, Some(created.id));
                 Ok(())
             })
         };
-        self.machine.starts.run_with_permit(create).await
+        self.executor.starts.run_with_permit(create).await
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
-        let wanted = task.clone();
-        self.with_container(move |machine, id| {
+        let desired = task.clone();
+        self.with_container(move |executor, id| {
             let Some(id) = id else { return Ok(()) };
-            let (record, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
-            if state.leased && !wanted.spec.single {
-                ignore_if_stopped(machine.runtime.lease(&id, None))?;
+            let (record, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
+            if state.leased && !desired.spec.single {
+                ignore_if_stopped(executor.runtime.lease(&id, None))?;
             }
-            if let Some(limits) = task_to_container::compute_limits_update(&record.config.limits, &wanted.spec) {
-                machine.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
+            if let Some(limits) = task_to_container::compute_limits_update(&record.config.limits, &desired.spec) {
+                executor.runtime.update(&id, &Update { limits, ..Update::default() }).map_err(from_runtime_error)?;
             }
-            let ports = task_to_container::ingress_published_ports(&wanted);
-            let is_mesh = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
-            let leg = record.config.endpoints.iter().find(|leg| leg.overlay && is_mesh(&leg.network));
-            let route_ports = task_to_container::route_ports(&wanted);
-            if let Some(leg) = leg.filter(|leg| leg.route_ports != route_ports) {
-                machine.runtime.set_route_ports(&id, &leg.network, &route_ports).map_err(from_runtime_error)?;
+            let ports = task_to_container::ingress_published_ports(&desired);
+            let is_mesh = |network: &str| executor.assigned_network(network).is_some_and(|info| info.ingress);
+            let endpoint =
+                record.config.endpoints.iter().find(|endpoint| endpoint.overlay && is_mesh(&endpoint.network));
+            let route_ports = task_to_container::route_ports(&desired);
+            if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.route_ports != route_ports) {
+                executor.runtime.set_route_ports(&id, &endpoint.network, &route_ports).map_err(from_runtime_error)?;
             }
-            match leg.filter(|leg| leg.published != ports) {
-                Some(leg) => machine.runtime.set_ingress_ports(&id, &leg.network, &ports).map_err(from_runtime_error),
+            match endpoint.filter(|endpoint| endpoint.published != ports) {
+                Some(endpoint) => {
+                    executor.runtime.set_ingress_ports(&id, &endpoint.network, &ports).map_err(from_runtime_error)
+                }
                 None => Ok(()),
             }
         })
         .await
     }
 
-    async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
-        let begun = Instant::now();
-        let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
+    async fn start(
+        &self,
+        secrets_and_configs: &[Arc<AssignedBlob>],
+        lease: Option<Duration>,
+    ) -> Result<(), ExecutorError> {
+        let called_at = Instant::now();
+        let contents =
+            TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, secrets_and_configs);
         let (files, variables) = split_files_and_variables(&self.task, contents);
         let contents = files.into_iter().chain(variables).collect::<Result<Vec<_>, _>>()?;
         let task = Arc::clone(&self.task);
         let set_cause = self.cause_setter();
-        let start = self.bind_work_to_container(move |machine, id| {
+        let start = self.bind_work_to_container(move |executor, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
             })?;
-            let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
+            let (_, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
             if state.status.is_active() || state.started_at.is_some() {
                 return Ok(());
             }
             // The container may have been created long ago, even before a reboot.
-            probe::check_task_data(&machine.runtime, &task, &set_cause)?;
-            // The machine may have been busy.
-            let lease_left = || lease.map(|lease| lease.saturating_sub(begun.elapsed()));
+            probe::check_task_data(&executor.runtime, &task, &set_cause)?;
+            // Deduct the time spent waiting on a busy host from the lease.
+            let lease_left = || lease.map(|lease| lease.saturating_sub(called_at.elapsed()));
             let options = StartOptions { contents: &contents, lease: lease_left() };
-            let started = machine.runtime.start_with(&id, options);
+            let started = executor.runtime.start_with(&id, options);
             // The shim refuses to start a container whose lease has run out meanwhile.
             if started.is_err() && lease_left() == Some(Duration::ZERO) {
                 set_cause(TaskReason::LeaseExpired.into());
@@ -252,9 +261,9 @@ impl Controller for TaskController {
             tracing::debug!(container.id = %id, "started");
             Ok(())
         });
-        let start = self.machine.starts.run_with_permit(start);
+        let start = self.executor.starts.run_with_permit(start);
         match is_one_off(&self.task.service_annotations) {
-            true => self.machine.one_off_clients.start_for_client(&self.task.id, start).await,
+            true => self.executor.one_off_clients.start_for_client(&self.task.id, start).await,
             false => start.await,
         }
     }
@@ -265,37 +274,41 @@ impl Controller for TaskController {
 
     async fn post_start(&self) -> Result<(), ExecutorError> {
         match self.container_id().await? {
-            Some(id) => hooks::run_post_start_hooks(&self.machine, &id, &self.task.spec.container).await,
+            Some(id) => hooks::run_post_start_hooks(&self.executor, &id, &self.task.spec.container).await,
             None => Ok(()),
         }
     }
 
-    async fn lease(&self, left: Duration) -> Result<(), ExecutorError> {
-        let begun = Instant::now();
-        self.with_container(move |machine, id| match id {
-            Some(id) => ignore_if_stopped(machine.runtime.lease(&id, Some(left.saturating_sub(begun.elapsed())))),
+    async fn lease(&self, remaining: Duration) -> Result<(), ExecutorError> {
+        let called_at = Instant::now();
+        self.with_container(move |executor, id| match id {
+            Some(id) => {
+                ignore_if_stopped(executor.runtime.lease(&id, Some(remaining.saturating_sub(called_at.elapsed()))))
+            }
             None => Ok(()),
         })
         .await
     }
 
-    async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
-        // A file whose template is broken keeps what it has, and holds back no other: a password may have to change now.
+    async fn refresh(&self, secrets_and_configs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
+        // A file with a broken template keeps its contents and does not block the other files: a password change may be urgent.
         let mut broken = None;
-        let contents = TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, blobs);
+        let contents =
+            TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, secrets_and_configs);
         let (files, _) = split_files_and_variables(&self.task, contents);
         let contents: Vec<_> =
             files.into_iter().map(|content| content.map_err(|error| broken = Some(error)).ok()).collect();
-        let references = blob_references(&self.task.spec.container).zip(blobs).filter(|((_, it), _)| !it.is_env);
+        let references =
+            blob_references(&self.task.spec.container).zip(secrets_and_configs).filter(|((_, it), _)| !it.is_env);
         // A signal that reloads the service would kill most other commands.
         let reloads = !is_one_off(&self.task.service_annotations);
         let signals: Vec<_> = references
             .map(|((_, reference), new)| reference.reload_signal(new).filter(|_| reloads).map(str::to_owned))
             .collect();
-        self.with_container(move |machine, id| {
+        self.with_container(move |executor, id| {
             let Some(id) = id else { return Ok(()) };
-            match machine.runtime.replace_files(&id, &contents, &signals) {
-                // It ended meanwhile.
+            match executor.runtime.replace_files(&id, &contents, &signals) {
+                // The container exited in the meantime.
                 Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
                 changed => broken.map_or_else(|| changed.map_err(from_runtime_error), Err),
@@ -306,24 +319,24 @@ impl Controller for TaskController {
 
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
         let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
-        let look = self.bind_work_to_container(move |machine, id| {
+        let poll = self.bind_work_to_container(move |executor, id| {
             let Some(id) = id else { return Ok(ContainerObservation::default()) };
-            let (record, state) = match machine.runtime.cached_container_record(&id) {
+            let (record, state) = match executor.runtime.cached_container_record(&id) {
                 Ok(found) => found,
                 Err(error) if error.is_not_found() => return Ok(ContainerObservation::default()),
                 Err(error) => return Err(from_runtime_error(error)),
             };
-            shim.lock().unwrap_or_else(PoisonError::into_inner).seen = state.shim.map(|shim| shim.pid);
+            shim.lock().unwrap_or_else(PoisonError::into_inner).observed = state.shim.map(|shim| shim.pid);
             let has_exited = state.started_at.is_some() && !state.status.is_active();
             if has_exited && task.spec.data_mounts().next().is_some() {
-                record.mounts.iter().for_each(|mount| probe::record_files_after_exit(&machine.runtime, &mount.kind));
+                record.mounts.iter().for_each(|mount| probe::record_files_after_exit(&executor.runtime, &mount.kind));
             }
             let has_health_check = record.resolved.health.is_some();
-            let hooks_left = hooks::is_post_start_pending(&machine.container_directory(&id), &task.spec.container);
+            let hooks_left = hooks::is_post_start_pending(&executor.container_directory(&id), &task.spec.container);
             let ports =
-                if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&machine.runtime, &id) };
+                if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&executor.runtime, &id) };
             let mut observed = to_container_observation(&id, &state, has_health_check, ports);
-            let denial = || machine.runtime.selinux_denials(&record).into_iter().next();
+            let denial = || executor.runtime.selinux_denials(&record).into_iter().next();
             if has_exited && state.exit_code != 0 && !state.stopped_by_user {
                 observed.error = observed.error.or_else(denial);
             } else if observed.healthy == Some(false) {
@@ -331,7 +344,7 @@ impl Controller for TaskController {
             }
             Ok(ContainerObservation { hooks_left, ..observed })
         });
-        let observed = self.machine.looks.run_with_permit(look).await?;
+        let observed = self.executor.observations.run_with_permit(poll).await?;
         if observed.running && self.lacks_client() {
             self.shutdown().await?;
         }
@@ -342,17 +355,17 @@ impl Controller for TaskController {
         let mut watched = self.watched.lock().await;
         if let Some(current) = watched.as_ref().map(Arc::clone) {
             drop(watched);
-            let has_client = self.machine.one_off_clients.is_attached(&self.task.id);
+            let has_client = self.executor.one_off_clients.is_attached(&self.task.id);
             // Cancel safe: all arms only wait.
             return tokio::select! {
                 () = current.wait_for_change() => {}
                 () = self.wait_for_shim_exit() => {}
-                () = self.machine.one_off_clients.wait_until_attached_is(&self.task.id, false), if has_client => {}
+                () = self.executor.one_off_clients.wait_until_attached_is(&self.task.id, false), if has_client => {}
             };
         }
-        // What happened before the first watch began is for the next look: this returns early.
+        // Return early after creating the first watch, so that the next `observe` picks up any earlier change.
         if let Ok(Some(id)) = self.container_id().await
-            && let Ok(new) = self.machine.watcher.watch_directory(&self.machine.container_directory(&id))
+            && let Ok(new) = self.executor.watcher.watch_directory(&self.executor.container_directory(&id))
         {
             *watched = Some(Arc::new(new));
             return;
@@ -361,29 +374,29 @@ impl Controller for TaskController {
     }
 
     async fn connections(&self) -> Result<usize, ExecutorError> {
-        self.with_container(|machine, id| {
+        self.with_container(|executor, id| {
             let Some(id) = id else { return Ok(0) };
-            let (_, state) = machine.runtime.record(&id).map_err(from_runtime_error)?;
+            let (_, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
             Ok(state.init.map_or(0, |init| sockets::inbound_connection_count(init.pid)))
         })
         .await
     }
 
     async fn close_ports(&self) -> Result<(), ExecutorError> {
-        self.with_container(|machine, id| {
+        self.with_container(|executor, id| {
             let Some(id) = id else { return Ok(()) };
-            SandboxId::new(id).and_then(|id| machine.runtime.net().close_ports(&id)).map_err(from_net_error)
+            SandboxId::new(id).and_then(|id| executor.runtime.net().close_ports(&id)).map_err(from_net_error)
         })
         .await
     }
 
     async fn shutdown(&self) -> Result<(), ExecutorError> {
         let timeout = self.run_pre_stop_if_running().await?;
-        let (machine, task) = (Arc::clone(&self.machine), Arc::clone(&self.task));
+        let (executor, task) = (Arc::clone(&self.executor), Arc::clone(&self.task));
         run_on_own_thread(move || {
-            let Some(id) = machine.find_task_container(&task)? else { return Ok(()) };
-            // The signal is the container's own, and so is the grace period, but for what hooks took of it.
-            match machine.runtime.stop(&id, &StopOptions { signal: None, timeout }) {
+            let Some(id) = executor.find_task_container(&task)? else { return Ok(()) };
+            // Use the container's stop signal and its grace period, minus the time that the hooks took.
+            match executor.runtime.stop(&id, &StopOptions { signal: None, timeout }) {
                 Ok(()) | Err(Error::NotRunning(_)) => Ok(()),
                 Err(error) if error.is_not_found() => Ok(()),
                 Err(error) => Err(from_runtime_error(error)),
@@ -393,17 +406,17 @@ impl Controller for TaskController {
     }
 
     async fn remove(&self) -> Result<(), ExecutorError> {
-        let (machine, task, removed) = (Arc::clone(&self.machine), Arc::clone(&self.task), Arc::clone(&self.removed));
+        let (executor, task, removed) = (Arc::clone(&self.executor), Arc::clone(&self.task), Arc::clone(&self.removed));
         let remove = move || {
             let mut removed = removed.lock().unwrap_or_else(PoisonError::into_inner);
             *removed = true;
-            if let Some(id) = machine.find_task_container(&task)? {
-                remove_container(&machine.runtime, &id)?;
+            if let Some(id) = executor.find_task_container(&task)? {
+                remove_container(&executor.runtime, &id)?;
             }
-            machine.set_task_container(&task, None);
+            executor.set_task_container(&task, None);
             Ok(())
         };
-        self.machine.removals.run_with_permit(remove).await
+        self.executor.removals.run_with_permit(remove).await
     }
 
     async fn open(&self, end: &TunnelEnd) -> Result<OpenedTunnel, TunnelOpenError> {
@@ -411,29 +424,29 @@ impl Controller for TaskController {
             && self.lacks_client()
             && let Ok(Some(container)) = self.container_id().await
         {
-            return one_off::attach_and_start(&self.machine, &self.task.id, container, *stdin).await;
+            return one_off::attach_and_start(&self.executor, &self.task.id, container, *stdin).await;
         }
-        tunnel::open_container_tunnel(&self.machine, &self.task, end).await
+        tunnel::open_container_tunnel(&self.executor, &self.task, end).await
     }
 
     fn logs(&self, options: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
-        logs::stream_task_logs(Arc::clone(&self.machine), Arc::clone(&self.task), options.clone())
+        logs::stream_task_logs(Arc::clone(&self.executor), Arc::clone(&self.task), options.clone())
     }
 }
 
 /// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
 /// registry.
 pub(super) async fn ensure_task_images(
-    machine: &ExecutorState,
+    executor: &ExecutorState,
     task: &Task,
     registry_auth: &str,
 ) -> Result<(), ExecutorError> {
     let image = &task.spec.container.image;
-    machine.pulls.ensure_image(image, registry_auth).await?;
+    executor.pulls.ensure_image(image, registry_auth).await?;
     let registry = |image: &str| image.parse::<Reference>().ok().map(|image| image.domain().to_owned());
     for mounted in task_to_container::mounted_images(task, &hostname())? {
-        let is_there_too = registry(&mounted) == registry(image);
-        machine.pulls.ensure_image(&mounted, if is_there_too { registry_auth } else { "" }).await?;
+        let same_registry = registry(&mounted) == registry(image);
+        executor.pulls.ensure_image(&mounted, if same_registry { registry_auth } else { "" }).await?;
     }
     Ok(())
 }
@@ -444,12 +457,12 @@ pub(super) fn split_files_and_variables<T>(task: &Task, values: Vec<T>) -> (Vec<
     values.into_iter().partition(|_| references.next().is_none_or(|(_, reference)| !reference.is_env))
 }
 
-/// A container that has ended needs no lease.
-fn ignore_if_stopped(told: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
-    match told {
+/// A container that has exited needs no lease.
+fn ignore_if_stopped(result: skep_runtime::Result<()>) -> Result<(), ExecutorError> {
+    match result {
         Err(Error::NotRunning(_)) => Ok(()),
         Err(error) if error.is_not_found() => Ok(()),
-        told => told.map_err(from_runtime_error),
+        result => result.map_err(from_runtime_error),
     }
 }
 
@@ -470,12 +483,12 @@ fn to_container_observation(
     let error = match (state.oom_killed, state.error.is_empty()) {
         (true, _) => Some("out of memory".to_owned()),
         (false, false) => Some(state.error.clone()),
-        // The agent that has stopped it for that may have ended before it.
+        // The agent that stopped the container as unhealthy may have exited before the container did.
         (false, true) if state.stopped_by_user && healthy == Some(false) => Some("unhealthy container".to_owned()),
         (false, true) => None,
     };
     let last_check = state.health.as_ref().and_then(|health| health.log.last()).filter(|check| check.exit_code != 0);
-    let words: Vec<&str> = last_check
+    let output_tokens: Vec<&str> = last_check
         .iter()
         .flat_map(|check| check.output.split(char::is_control))
         .flat_map(str::split_whitespace)
@@ -483,7 +496,7 @@ fn to_container_observation(
     ContainerObservation {
         exists: true,
         paused: state.status == Status::Paused,
-        health_output: skep_common::human::ellipsis(&words.join(" "), HEALTH_OUTPUT_MAX),
+        health_output: skep_common::human::ellipsis(&output_tokens.join(" "), HEALTH_OUTPUT_MAX),
         running: matches!(state.status, Status::Running | Status::Paused),
         started: state.started_at.is_some(),
         healthy,

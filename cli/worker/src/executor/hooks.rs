@@ -39,17 +39,17 @@ pub(super) fn is_post_start_pending(directory: &Path, container: &ContainerSpec)
 
 /// Runs the `post_start` hooks, or returns their recorded outcome.
 pub(super) async fn run_post_start_hooks(
-    machine: &ExecutorState,
+    executor: &ExecutorState,
     id: &str,
     container: &ContainerSpec,
 ) -> Result<(), ExecutorError> {
-    let path = machine.container_directory(id).join(POST_START);
+    let path = executor.container_directory(id).join(POST_START);
     match create_marker_if_absent(path.clone(), INTERRUPTED).await? {
         Some(reason) if reason.is_empty() => return Ok(()),
         Some(reason) => return Err(ExecutorError::Fatal(reason)),
         None => {}
     }
-    let done = exec_lifecycle_hooks(&machine.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
+    let done = exec_lifecycle_hooks(&executor.runtime, id, "post_start", to_exec_options(&container.post_start)).await;
     let reason = done.err().map(|error| chain_of(&error)).unwrap_or_default();
     let outcome = run_on_blocking_pool(move || {
         write_marker_file(&path, &reason)?;
@@ -63,16 +63,16 @@ pub(super) async fn run_post_start_hooks(
 }
 
 /// Runs the `pre_stop` hooks; none can prevent the stop. Returns the seconds left of the grace period.
-pub(super) async fn run_pre_stop_hooks(machine: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
+pub(super) async fn run_pre_stop_hooks(executor: &ExecutorState, id: &str, container: &ContainerSpec) -> i64 {
     let grace = stop_grace_period_seconds(container);
-    match create_marker_if_absent(machine.container_directory(id).join(PRE_STOP), "").await {
+    match create_marker_if_absent(executor.container_directory(id).join(PRE_STOP), "").await {
         Ok(Some(_)) => return grace,
         Ok(None) => {}
         Err(error) => tracing::warn!(container.id = %id, %error, "cannot record the pre_stop hooks; a restarted \
                          agent would run them again"),
     }
     let since = Instant::now();
-    let running = exec_lifecycle_hooks(&machine.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
+    let running = exec_lifecycle_hooks(&executor.runtime, id, "pre_stop", to_exec_options(&container.pre_stop));
     match tokio::time::timeout(Duration::from_secs(grace.unsigned_abs()), running).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(container.id = %id, error = chain_of(&error), "a hook failed"),
@@ -84,7 +84,7 @@ pub(super) async fn run_pre_stop_hooks(machine: &ExecutorState, id: &str, contai
 /// Creates the marker file. Returns its content if it already existed.
 async fn create_marker_if_absent(path: PathBuf, text: &'static str) -> Result<Option<String>, ExecutorError> {
     run_on_blocking_pool(move || match fs::read_to_string(&path) {
-        Ok(noted) => Ok(Some(noted)),
+        Ok(existing) => Ok(Some(existing)),
         Err(error) if error.kind() == ErrorKind::NotFound => write_marker_file(&path, text).map(|()| None),
         Err(error) => Err(ExecutorError::Temporary(format!("cannot read {}: {error}", path.display()))),
     })
@@ -97,12 +97,12 @@ fn write_marker_file(path: &Path, text: &str) -> Result<(), ExecutorError> {
 }
 
 fn to_exec_options(hooks: &[Hook]) -> Vec<ExecOptions> {
-    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let options = |hook: &Hook| ExecOptions {
         args: hook.command.clone(),
         env: hook.env.clone(),
-        user: given(&hook.user),
-        working_dir: given(&hook.dir),
+        user: non_empty(&hook.user),
+        working_dir: non_empty(&hook.dir),
         privileged: hook.privileged,
         ..ExecOptions::default()
     };
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn another_agent_learns_what_was_begun_and_how_it_ended() {
+    async fn post_start_hook_marker_records_progress_for_restarted_agent() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(POST_START);
         let container = ContainerSpec { post_start: vec![Hook::default()], ..ContainerSpec::default() };

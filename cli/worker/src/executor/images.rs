@@ -28,7 +28,7 @@ use crate::images::ServiceImages;
 const CHUNK_BYTES: usize = 255 << 10;
 /// How often to check whether an awaited blob has arrived.
 const BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a waiting peer is told that the pull is progressing.
+/// How often a waiting peer is notified that the pull is progressing.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This host's images, as shared between nodes. Clones share state.
@@ -40,7 +40,7 @@ struct Shared {
     /// The cached image list, with the edition that it was read from.
     listed: Mutex<Option<(IndexVersion, TellImagesRequest)>>,
     /// Pulls in progress, by digest.
-    coming: Mutex<HashMap<Digest, Weak<ActivePull>>>,
+    active_pulls: Mutex<HashMap<Digest, Weak<ActivePull>>>,
     /// The peers to pull from; `None` until this node has joined a swarm.
     peers: RwLock<Option<Arc<dyn ImagePeers>>>,
 }
@@ -68,20 +68,20 @@ impl Progress for ActivePull {
 #[derive(Debug)]
 struct Peer {
     peer: Arc<dyn ImagePeer>,
-    coming: Arc<ActivePull>,
+    active_pull: Arc<ActivePull>,
 }
 
 impl Neighbour for Peer {
     fn blob(&self, digest: &Digest) -> BoxStream<'static, io::Result<Bytes>> {
-        let coming = Arc::clone(&self.coming);
-        self.peer.part(&digest.to_string()).inspect(move |_| coming.record_progress()).boxed()
+        let active_pull = Arc::clone(&self.active_pull);
+        self.peer.part(&digest.to_string()).inspect(move |_| active_pull.record_progress()).boxed()
     }
 }
 
 impl ImageSharing {
     pub(super) fn new(images: ImageStore) -> Self {
-        let (listed, coming, peers) = (Mutex::default(), Mutex::default(), RwLock::default());
-        Self(Arc::new(Shared { images, listed, coming, peers }))
+        let (listed, active_pulls, peers) = (Mutex::default(), Mutex::default(), RwLock::default());
+        Self(Arc::new(Shared { images, listed, active_pulls, peers }))
     }
 
     /// Sets the peers to pull from.
@@ -99,50 +99,51 @@ impl ImageSharing {
 
     /// Registers a pull, so that peers can wait for its blobs.
     pub(super) fn register_pull(&self, image: &Digest) -> Arc<ActivePull> {
-        let mut coming = self.0.coming.lock().unwrap_or_else(PoisonError::into_inner);
-        coming.retain(|_, pull| pull.strong_count() > 0);
-        if let Some(known) = coming.get(image).and_then(Weak::upgrade) {
-            return known;
+        let mut active_pulls = self.0.active_pulls.lock().unwrap_or_else(PoisonError::into_inner);
+        active_pulls.retain(|_, pull| pull.strong_count() > 0);
+        if let Some(existing) = active_pulls.get(image).and_then(Weak::upgrade) {
+            return existing;
         }
-        let begun = Arc::new(ActivePull::default());
-        coming.insert(*image, Arc::downgrade(&begun));
-        begun
+        let new_pull = Arc::new(ActivePull::default());
+        active_pulls.insert(*image, Arc::downgrade(&new_pull));
+        new_pull
     }
 
     /// The nodes to ask for an image before its registry, and why others that have it cannot be asked.
     pub(super) async fn find_peers_with_image(
         &self,
         image: &Digest,
-        coming: &Arc<ActivePull>,
+        active_pull: &Arc<ActivePull>,
         effort: Effort,
     ) -> (Vec<Arc<dyn Neighbour>>, Vec<String>) {
         let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(peers) = peers else { return Default::default() };
         let found = peers.sources(&image.to_string(), effort).await;
-        let neighbour = |peer| Arc::new(Peer { peer, coming: Arc::clone(coming) }) as Arc<dyn Neighbour>;
+        let neighbour = |peer| Arc::new(Peer { peer, active_pull: Arc::clone(active_pull) }) as Arc<dyn Neighbour>;
         (found.peers.into_iter().map(neighbour).collect(), found.unreachable)
     }
 
     /// The local images. Called often, so the list is reread only when it has changed.
     fn list_local_images(&self) -> Result<TellImagesRequest, StoreError> {
-        // Before it is read: one that is replaced meanwhile is read again.
-        let edition = self.0.images.index_version();
+        // Get the version before reading the index, so that an index replaced meanwhile is read again.
+        let version = self.0.images.index_version();
         let mut listed = self.0.listed.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((of, images)) = &*listed
-            && edition == Some(*of)
+        if let Some((cached_version, images)) = &*listed
+            && version == Some(*cached_version)
         {
             return Ok(images.clone());
         }
-        let (mut own, mut known) = (list_local_only_images(&self.0.images)?, self.0.images.images_by_repo_digest()?);
-        known.extend(own.iter().map(|image| (image.digest, image.id)));
-        let mut known = Vec::from_iter(known);
-        // The newest first: the leader does not remember all of very many.
-        known.sort_by_cached_key(|(_, id)| Reverse(self.0.images.last_checked_at(id)));
-        own.sort_by_cached_key(|image| Reverse(self.0.images.last_checked_at(&image.id)));
-        let images = known.iter().map(|(digest, _)| digest.to_string()).collect();
+        let (mut local_only, mut by_digest) =
+            (list_local_only_images(&self.0.images)?, self.0.images.images_by_repo_digest()?);
+        by_digest.extend(local_only.iter().map(|image| (image.digest, image.id)));
+        let mut by_digest = Vec::from_iter(by_digest);
+        // Newest first, because the leader stores only a limited number.
+        by_digest.sort_by_cached_key(|(_, id)| Reverse(self.0.images.last_checked_at(id)));
+        local_only.sort_by_cached_key(|image| Reverse(self.0.images.last_checked_at(&image.id)));
+        let images = by_digest.iter().map(|(digest, _)| digest.to_string()).collect();
         let images =
-            TellImagesRequest { images, tagged: own.into_iter().map(to_image_location).collect(), more: false };
-        *listed = edition.map(|edition| (edition, images.clone()));
+            TellImagesRequest { images, tagged: local_only.into_iter().map(to_image_location).collect(), more: false };
+        *listed = version.map(|version| (version, images.clone()));
         Ok(images)
     }
 
@@ -153,36 +154,36 @@ impl ImageSharing {
         if file.is_some() || image != digest {
             return Ok(file);
         }
-        let (listed, wanted) = (self.list_local_images()?, image.to_string());
-        let own = listed.tagged.iter().find(|own| own.digest == wanted);
-        let Some(tag) = own.and_then(|own| own.name.parse().ok()) else { return Ok(None) };
+        let (listed, image_digest) = (self.list_local_images()?, image.to_string());
+        let local = listed.tagged.iter().find(|local| local.digest == image_digest);
+        let Some(tag) = local.and_then(|local| local.name.parse().ok()) else { return Ok(None) };
         pin_tag_to_digest(images, &tag)?;
         open_blob_for_peer(images, image, digest)
     }
 
     /// The progress of an image's pull; `None` if it is not being pulled.
     fn pull_progress(&self, image: &Digest) -> Option<u64> {
-        let coming = self.0.coming.lock().unwrap_or_else(PoisonError::into_inner);
-        coming.get(image).and_then(Weak::upgrade).map(|pull| pull.0.load(Ordering::Relaxed))
+        let active_pulls = self.0.active_pulls.lock().unwrap_or_else(PoisonError::into_inner);
+        active_pulls.get(image).and_then(Weak::upgrade).map(|pull| pull.0.load(Ordering::Relaxed))
     }
 
     /// Waits until a blob is available, or its pull has progressed.
-    async fn wait_for_blob(&self, wanted: &BlobRequest, seen: u64) -> Result<BlobStatus, ExecutorError> {
-        let begun = Instant::now();
+    async fn wait_for_blob(&self, request: &BlobRequest, last_progress: u64) -> Result<BlobStatus, ExecutorError> {
+        let started = Instant::now();
         loop {
-            // Before the look at the disk: what a pull has brought is there when it ends.
-            let come = self.pull_progress(&wanted.image);
-            let (sharing, part) = (self.clone(), *wanted);
+            // Read the progress before checking the disk: once a pull has ended, its blobs are on disk.
+            let progress = self.pull_progress(&request.image);
+            let (sharing, part) = (self.clone(), *request);
             let file = run_on_blocking_pool(move || sharing.open_blob(&part).map_err(from_store_error));
-            match (file.await?, come) {
+            match (file.await?, progress) {
                 (Some(file), _) => return Ok(BlobStatus::Here(file)),
                 (None, None) => {
-                    let BlobRequest { image, digest } = wanted;
+                    let BlobRequest { image, digest } = request;
                     let reason = format!("{digest} of image {image} is not on this node");
                     return Err(ExecutorError::Fatal(reason));
                 }
-                (None, Some(come)) if come != seen && begun.elapsed() >= PROGRESS_INTERVAL => {
-                    return Ok(BlobStatus::Coming(come));
+                (None, Some(progress)) if progress != last_progress && started.elapsed() >= PROGRESS_INTERVAL => {
+                    return Ok(BlobStatus::Coming(progress));
                 }
                 (None, Some(_)) => sleep(BLOB_POLL_INTERVAL).await,
             }
@@ -227,13 +228,13 @@ enum TransferState {
 
 async fn next_blob_chunk(
     sharing: &ImageSharing,
-    wanted: &BlobRequest,
-    turn: TransferState,
+    request: &BlobRequest,
+    state: TransferState,
 ) -> Option<(Result<Bytes, ExecutorError>, TransferState)> {
-    match turn {
-        TransferState::Waiting(seen) => Some(match sharing.wait_for_blob(wanted, seen).await {
+    match state {
+        TransferState::Waiting(last_progress) => Some(match sharing.wait_for_blob(request, last_progress).await {
             Ok(BlobStatus::Here(file)) => (Ok(Bytes::new()), TransferState::Sending(file)),
-            Ok(BlobStatus::Coming(come)) => (Ok(Bytes::new()), TransferState::Waiting(come)),
+            Ok(BlobStatus::Coming(progress)) => (Ok(Bytes::new()), TransferState::Waiting(progress)),
             Err(error) => (Err(error), TransferState::Over),
         }),
         TransferState::Sending(file) => match run_on_blocking_pool(move || Ok((read_blob_chunk(&file)?, file))).await {
@@ -256,8 +257,8 @@ fn read_blob_chunk(file: &File) -> Result<Bytes, ExecutorError> {
 impl ImageShelf for ImageSharing {
     async fn images(&self) -> TellImagesRequest {
         let sharing = self.clone();
-        let known = run_on_blocking_pool(move || sharing.list_local_images().map_err(from_store_error));
-        known
+        let listed = run_on_blocking_pool(move || sharing.list_local_images().map_err(from_store_error));
+        listed
             .await
             .inspect_err(
                 |error| tracing::warn!(%error, "cannot list local images; they are not offered to other nodes"),
@@ -270,10 +271,10 @@ impl ImageShelf for ImageSharing {
             let reason = format!("{image} or {digest} is not a valid digest");
             return stream::iter([Err(ExecutorError::Fatal(reason))]).boxed();
         };
-        let (sharing, wanted) = (self.clone(), BlobRequest { image, digest });
-        stream::unfold((sharing, TransferState::Waiting(0)), move |(sharing, turn)| async move {
-            let (piece, turn) = next_blob_chunk(&sharing, &wanted, turn).await?;
-            Some((piece, (sharing, turn)))
+        let (sharing, request) = (self.clone(), BlobRequest { image, digest });
+        stream::unfold((sharing, TransferState::Waiting(0)), move |(sharing, state)| async move {
+            let (piece, state) = next_blob_chunk(&sharing, &request, state).await?;
+            Some((piece, (sharing, state)))
         })
         .boxed()
     }
@@ -289,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_images_are_told_first() {
+    fn node_reports_its_images_newest_first() {
         let directory = tempfile::tempdir().unwrap();
         let store = ImageStore::open(directory.path()).unwrap();
         let ids = ["a", "b", "c"].map(|name| {
@@ -299,15 +300,15 @@ mod tests {
             let tag = format!("app:{name}").parse().unwrap();
             draft.finish(configuration.as_object().unwrap().clone(), &[tag]).unwrap()
         });
-        // Twice: one order may happen to be that of the digests.
+        // Try two orders, since one may coincide with the order of the digests.
         for (seconds, expected) in [([1, 3, 2], "bca"), ([2, 1, 3], "cab")] {
             for (id, second) in ids.iter().zip(seconds) {
                 store.set_last_checked_at(id, Timestamp::from_second(second).unwrap()).unwrap();
             }
             let listed = ImageSharing::new(store.clone()).list_local_images().unwrap();
-            let tags: String = listed.tagged.iter().map(|own| own.name.rsplit_once(':').unwrap().1).collect();
+            let tags: String = listed.tagged.iter().map(|image| image.name.rsplit_once(':').unwrap().1).collect();
             assert_eq!(tags, expected);
-            assert_eq!(listed.images, Vec::from_iter(listed.tagged.into_iter().map(|own| own.digest)));
+            assert_eq!(listed.images, Vec::from_iter(listed.tagged.into_iter().map(|image| image.digest)));
         }
     }
 }

@@ -27,10 +27,10 @@ impl Limiter {
         work: impl FnOnce() -> Result<T, ExecutorError> + Send + 'static,
     ) -> Result<T, ExecutorError> {
         // The semaphore is never closed.
-        let place = self.0.acquire().await.ok();
+        let permit = self.0.acquire().await.ok();
         let mut work = pin!(run_on_blocking_pool(work));
         let in_time = tokio::time::timeout(MAX_PERMIT_HOLD, work.as_mut()).await;
-        drop(place);
+        drop(permit);
         match in_time {
             Ok(done) => done,
             Err(_) => work.await,
@@ -48,14 +48,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_waits_for_another_but_not_for_one_that_hangs() {
-        let (turns, (release, released)) = (Limiter::new(1), channel());
-        let mut hanging = pin!(turns.run_with_permit(move || Ok(released.recv().is_ok())));
+    async fn limiter_does_not_wait_forever_for_hung_operation() {
+        let (limiter, (release, released)) = (Limiter::new(1), channel());
+        let mut hanging = pin!(limiter.run_with_permit(move || Ok(released.recv().is_ok())));
         assert!(hanging.as_mut().now_or_never().is_none());
-        assert_eq!(turns.0.available_permits(), 0);
-        let next = turns.run_with_permit(move || Ok(release.send(()).is_ok()));
+        assert_eq!(limiter.0.available_permits(), 0);
+        let next = limiter.run_with_permit(move || Ok(release.send(()).is_ok()));
         let (hanging, next) = tokio::join!(hanging, next);
         assert!(hanging.unwrap() && next.unwrap());
-        assert_eq!(turns.0.available_permits(), 1);
+        assert_eq!(limiter.0.available_permits(), 1);
     }
 }

@@ -23,26 +23,27 @@ const MAX_REPORTED_PORTS: usize = 200;
 
 /// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to it and removed
 /// from the intent. Returns the ports of processes that listen only on loopback, which now get no traffic.
-pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
+pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let before = {
-        let mut known = machine.lock_networks();
+        let mut cached = executor.lock_networks();
         // A port left to a local process is retried each time, since the process may have exited.
-        known.settled.replace(intent.clone()).filter(|_| known.listened.is_empty())
+        cached.reserved_intent.replace(intent.clone()).filter(|_| cached.listened.is_empty())
     };
-    let taken = reserve_changed_ports(&mut machine.lock_mesh_ports(), intent, before.as_ref());
+    let in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, before.as_ref());
     // A port published only on loopback would take exactly the clients of a process that listens only there.
-    let at_home = taken.iter().filter(|(address, ..)| address.is_loopback());
-    let at_home: BTreeSet<Port> = at_home.map(|(_, port, protocol)| (*protocol, *port)).collect();
-    let mut taken: BTreeSet<Port> = taken.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
-    if !taken.is_empty() {
-        let own = container_ports(machine);
-        taken.retain(|port| !own.contains(port));
+    let on_loopback = in_use.iter().filter(|(address, ..)| address.is_loopback());
+    let on_loopback: BTreeSet<Port> = on_loopback.map(|(_, port, protocol)| (*protocol, *port)).collect();
+    let mut in_use: BTreeSet<Port> = in_use.into_iter().map(|(_, port, protocol)| (protocol, port)).collect();
+    if !in_use.is_empty() {
+        let used_by_containers = container_ports(executor);
+        in_use.retain(|port| !used_by_containers.contains(port));
     }
-    let (listened, others): (BTreeSet<Port>, BTreeSet<Port>) =
-        taken.into_iter().partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, at_home.contains(it)));
+    let (listened, others): (BTreeSet<Port>, BTreeSet<Port>) = in_use
+        .into_iter()
+        .partition(|it @ (protocol, port)| is_listened_on(*port, *protocol, on_loopback.contains(it)));
     remove_conflicting_ports(intent, &listened);
-    let known = std::mem::replace(&mut machine.lock_networks().listened, listened.clone());
-    for (protocol, port) in listened.difference(&known) {
+    let cached = std::mem::replace(&mut executor.lock_networks().listened, listened.clone());
+    for (protocol, port) in listened.difference(&cached) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
     }
@@ -53,9 +54,9 @@ pub(super) fn reserve_mesh_ports(machine: &ExecutorState, intent: &mut NodeInten
 /// ports are checked.
 fn reserve_changed_ports(held: &mut HeldPorts, intent: &NodeIntent, before: Option<&NodeIntent>) -> Vec<HostPort> {
     let Some(before) = before.filter(|before| before.networks == intent.networks && *before != intent) else {
-        let wanted = ingress_host_ports(intent, intent.services.iter());
-        held.retain(&wanted);
-        return held.reserve_ports(&wanted);
+        let desired = ingress_host_ports(intent, intent.services.iter());
+        held.retain(&desired);
+        return held.reserve_ports(&desired);
     };
     let (old, new): (Vec<_>, Vec<_>) = intent.services.diff_against(&before.services).unzip();
     let (old, new) =
@@ -73,56 +74,60 @@ fn remove_conflicting_ports(intent: &mut NodeIntent, listened: &BTreeSet<Port>) 
 }
 
 /// The ports on which local processes listen for remote clients, as far as the managers need them.
-pub(super) fn listening_ports_to_report(machine: &ExecutorState) -> Vec<ListenedPort> {
-    let (own, singles) = (container_ports(machine), standalone_container_ports(machine));
-    let mut told = {
-        let mut known = machine.lock_networks();
-        known.of_singles.clone_from(&singles);
-        &known.listened | &(&known.displaced & &own)
+pub(super) fn listening_ports_to_report(executor: &ExecutorState) -> Vec<ListenedPort> {
+    let (used_by_containers, standalone) = (container_ports(executor), standalone_container_ports(executor));
+    let mut reported = {
+        let mut networks = executor.lock_networks();
+        networks.of_singles.clone_from(&standalone);
+        &networks.listened | &(&networks.displaced & &used_by_containers)
     };
     for protocol in PortProtocol::ALL {
         let last = if protocol == PortProtocol::Udp { MAX_UDP_SERVER_PORT } else { MAX_SERVER_PORT };
-        let lasting = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
-        let foreign = lasting
-            .filter(|port| protocol != PortProtocol::Tcp || !machine.proxy.may_listen_on(*port))
-            .filter(|port| !own.contains(&(protocol, *port)) && !machine.lock_mesh_ports().holds_port(*port, protocol));
-        let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
-        told.extend(foreign.take(room).map(|port| (protocol, port)));
+        let server_ports = listened_ports(protocol).into_iter().take_while(|port| *port <= last);
+        let foreign = server_ports
+            .filter(|port| protocol != PortProtocol::Tcp || !executor.proxy.may_listen_on(*port))
+            .filter(|port| {
+                !used_by_containers.contains(&(protocol, *port))
+                    && !executor.lock_mesh_ports().holds_port(*port, protocol)
+            });
+        let capacity = MAX_REPORTED_PORTS.saturating_sub(reported.len());
+        reported.extend(foreign.take(capacity).map(|port| (protocol, port)));
     }
-    let room = MAX_REPORTED_PORTS.saturating_sub(told.len());
-    told.extend(singles.into_iter().take(room));
+    let capacity = MAX_REPORTED_PORTS.saturating_sub(reported.len());
+    reported.extend(standalone.into_iter().take(capacity));
     let port =
         |(protocol, port): Port| ListenedPort { protocol: to_api_protocol(protocol).into(), port: u32::from(port) };
-    told.into_iter().map(port).collect()
+    reported.into_iter().map(port).collect()
 }
 
 /// Whether the ports of standalone containers have changed since the last report.
-pub(super) fn standalone_ports_changed(machine: &ExecutorState) -> bool {
-    let singles = standalone_container_ports(machine);
-    machine.lock_networks().of_singles != singles
+pub(super) fn standalone_ports_changed(executor: &ExecutorState) -> bool {
+    let standalone = standalone_container_ports(executor);
+    executor.lock_networks().of_singles != standalone
 }
 
 /// The externally reachable ports of standalone containers, except ephemeral ones. The managers already know the tasks'
 /// ports.
-fn standalone_container_ports(machine: &ExecutorState) -> BTreeSet<Port> {
-    let mut sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
+fn standalone_container_ports(executor: &ExecutorState) -> BTreeSet<Port> {
+    let mut sandboxes = executor.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.retain(|sandbox| !sandbox.ports.is_empty());
     if !sandboxes.is_empty()
-        && let Ok(known) = machine.lock_task_containers()
+        && let Ok(containers) = executor.lock_task_containers()
     {
-        let of_tasks: BTreeSet<&str> = known.iter().flat_map(|known| known.values()).map(String::as_str).collect();
+        let of_tasks: BTreeSet<&str> =
+            containers.iter().flat_map(|containers| containers.values()).map(String::as_str).collect();
         sandboxes.retain(|sandbox| !of_tasks.contains(sandbox.id.as_str()));
     }
     // A container's exit is reported before its network is torn down.
-    sandboxes.retain(|it| machine.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));
+    sandboxes.retain(|it| executor.runtime.record(it.id.as_str()).is_ok_and(|(_, state)| state.status.is_active()));
     let ports = sandboxes.iter().flat_map(|sandbox| &sandbox.ports);
-    let lasting = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= MAX_SERVER_PORT);
-    lasting.map(|port| (port.protocol, port.host_port)).collect()
+    let server_ports = ports.filter(|port| !port.host_ip.is_loopback() && port.host_port <= MAX_SERVER_PORT);
+    server_ports.map(|port| (port.protocol, port.host_port)).collect()
 }
 
 /// The ports of local containers. A socket that only reserves a UDP port looks like a listener.
-fn container_ports(machine: &ExecutorState) -> BTreeSet<Port> {
-    let sandboxes = machine.runtime.net().sandboxes().unwrap_or_default();
+fn container_ports(executor: &ExecutorState) -> BTreeSet<Port> {
+    let sandboxes = executor.runtime.net().sandboxes().unwrap_or_default();
     sandboxes.iter().flat_map(|sandbox| &sandbox.ports).map(|port| (port.protocol, port.host_port)).collect()
 }
 
@@ -153,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_at_which_a_program_listens_leads_to_no_service() {
+    fn port_used_by_host_process_is_not_forwarded_to_service() {
         let mut intent = NodeIntent::new("n", Ipv4Addr::LOCALHOST);
         intent.services.insert(service("web", vec![port(22), port(8080)]));
         remove_conflicting_ports(&mut intent, &[(PortProtocol::Tcp, 22), (PortProtocol::Udp, 8080)].into());
@@ -161,21 +166,21 @@ mod tests {
     }
 
     #[test]
-    fn a_change_concerns_its_own_ports_and_a_look_all() {
-        let program = TcpListener::bind((Ipv4Addr::new(127, 0, 4, 1), 0)).unwrap();
-        let number = program.local_addr().unwrap().port();
+    fn mesh_port_reservation_checks_changed_ports_or_all_if_unchanged() {
+        let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 4, 1), 0)).unwrap();
+        let number = listener.local_addr().unwrap().port();
         let address = |last| IpAddr::from([127, 0, 4, last]);
         let at = |last| PublishedPort { host_ip: Some(address(last)), ..port(number) };
         let is_free = |last| TcpListener::bind((address(last), number)).is_ok();
         let (mut held, mut before) = (HeldPorts::default(), NodeIntent::new("n", Ipv4Addr::LOCALHOST));
         before.services.extend([service("a", vec![at(1)]), service("b", vec![at(2), at(3)])]);
-        let taken = [(address(1), number, PortProtocol::Tcp)];
-        assert_eq!(reserve_changed_ports(&mut held, &before, None), taken);
+        let in_use = [(address(1), number, PortProtocol::Tcp)];
+        assert_eq!(reserve_changed_ports(&mut held, &before, None), in_use);
 
         let mut after = before.clone();
         after.services.extend([service("b", Vec::new()), service("c", vec![at(3), at(4)])]);
         assert_eq!(reserve_changed_ports(&mut held, &after, Some(&before)), []);
         assert_eq!([2, 3, 4].map(is_free), [true, false, false]);
-        assert_eq!(reserve_changed_ports(&mut held, &after, Some(&after)), taken);
+        assert_eq!(reserve_changed_ports(&mut held, &after, Some(&after)), in_use);
     }
 }

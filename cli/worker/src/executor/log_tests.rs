@@ -10,11 +10,11 @@ use tracing::{Dispatch, Instrument};
 
 use super::pull_tests::World;
 
-/// While only one is listening, tracing asks whoever meets a place in the code first whether it is of interest, and that
-/// may be another test's thread, on which nobody listens.
+/// With a single subscriber, `tracing` caches a callsite's interest from the first thread that reaches it, which may be another test's
+/// thread without a subscriber.
 static ANOTHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
 
-/// What was logged.
+/// Captured log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -30,7 +30,7 @@ impl std::io::Write for Log {
 }
 
 #[test]
-fn what_is_done_for_a_task_names_it_in_the_log_on_whatever_thread() {
+fn executor_log_lines_carry_task_id_across_threads() {
     LazyLock::force(&ANOTHER);
     let log = Log::default();
     let writer = log.clone();
@@ -40,12 +40,12 @@ fn what_is_done_for_a_task_names_it_in_the_log_on_whatever_thread() {
         .with_writer(move || writer.clone())
         .finish();
     let dispatch = Dispatch::new(subscriber);
-    let hearing = dispatch.clone();
+    let thread_dispatch = dispatch.clone();
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    // Threads for what blocks are born here, and heard until they end.
-    builder.enable_all().on_thread_start(move || std::mem::forget(tracing::dispatcher::set_default(&hearing)));
+    // Install the subscriber on each blocking thread for its whole lifetime.
+    builder.enable_all().on_thread_start(move || std::mem::forget(tracing::dispatcher::set_default(&thread_dispatch)));
     let runtime = builder.build().unwrap();
-    let _heard = tracing::dispatcher::set_default(&dispatch);
+    let _guard = tracing::dispatcher::set_default(&dispatch);
     runtime.block_on(async {
         let world = World::new().await;
         let task: Arc<Task> = Arc::new(world.task(1, "app:1"));

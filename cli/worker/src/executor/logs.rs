@@ -15,20 +15,20 @@ use super::{ExecutorState, from_engine_error, from_runtime_error, run_on_blockin
 
 /// Streams a task's log to its end or, when following, until the container exits. Dropping the stream stops following.
 pub(super) fn stream_task_logs(
-    machine: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     task: Arc<Task>,
     options: LogOptions,
 ) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
-    stream_task_entries(machine, task, options).map_ok(to_log_line).boxed()
+    stream_task_entries(executor, task, options).map_ok(to_log_line).boxed()
 }
 
 /// As [`stream_task_logs`], in the runtime's format.
 pub(super) fn stream_task_entries(
-    machine: Arc<ExecutorState>,
+    executor: Arc<ExecutorState>,
     task: Arc<Task>,
     options: LogOptions,
 ) -> BoxStream<'static, Result<LogEntry, ExecutorError>> {
-    let opened = run_on_blocking_pool(move || open_log_reader(&machine, &task, &options));
+    let opened = run_on_blocking_pool(move || open_log_reader(&executor, &task, &options));
     let entries = stream::once(opened)
         .map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(from_engine_error));
     entries.try_flatten().boxed()
@@ -36,12 +36,12 @@ pub(super) fn stream_task_entries(
 
 /// The log of a task's container, if there is one.
 fn open_log_reader(
-    machine: &ExecutorState,
+    executor: &ExecutorState,
     task: &Task,
     options: &LogOptions,
 ) -> Result<Option<LogReader>, ExecutorError> {
-    let Some(id) = machine.find_task_container(task)? else { return Ok(None) };
-    let wanted = skep_runtime::LogOptions {
+    let Some(id) = executor.find_task_container(task)? else { return Ok(None) };
+    let log_options = skep_runtime::LogOptions {
         follow: options.follow,
         since: timestamp(options.since_ns),
         until: None,
@@ -49,8 +49,8 @@ fn open_log_reader(
         stdout: options.stdout,
         stderr: options.stderr,
     };
-    match machine.runtime.logs(&id, wanted) {
-        // It was removed meanwhile.
+    match executor.runtime.logs(&id, log_options) {
+        // The container was removed meanwhile.
         Err(error) if error.is_not_found() => Ok(None),
         opened => opened.map(Some).map_err(from_runtime_error),
     }

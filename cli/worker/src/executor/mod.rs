@@ -84,7 +84,7 @@ const MAX_REMEMBERED_FAILURES: usize = 32;
 
 /// The executor for this host.
 pub struct NodeExecutor {
-    machine: Arc<ExecutorState>,
+    state: Arc<ExecutorState>,
     upgrader: Option<Arc<dyn Upgrader>>,
     engine: Option<Arc<dyn EngineHooks>>,
     volumes: Arc<volumes::NodeVolumes>,
@@ -94,7 +94,7 @@ pub struct NodeExecutor {
     webhooks: Arc<webhook::Sender>,
 }
 
-/// What all controllers share.
+/// The state shared by all controllers.
 struct ExecutorState {
     runtime: Runtime,
     /// Container IDs by task, loaded on first use. Only the executor creates task containers.
@@ -102,13 +102,13 @@ struct ExecutorState {
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
     /// The endpoints and services on those networks.
-    residents: Mutex<network::EndpointCache>,
+    endpoint_cache: Mutex<network::EndpointCache>,
     /// The ports of the routing mesh.
     ports: Mutex<HeldPorts>,
     /// The HTTP proxy.
     proxy: Arc<Supervisor>,
     /// Notified when standalone containers, and so their ports, are added or removed.
-    stirred: Arc<Notify>,
+    standalone_changed: Arc<Notify>,
     /// Wakes tasks that wait for container changes.
     watcher: watch::Watcher,
     /// Limits concurrent creations and starts.
@@ -117,20 +117,20 @@ struct ExecutorState {
     removals: Limiter,
     one_off_clients: one_off::OneOffClients,
     /// Limits concurrent observations.
-    looks: Limiter,
+    observations: Limiter,
     /// Pulls the tasks' images.
     pulls: pulls::Pulls,
     /// Whether the checksum probe to other nodes has been run.
     tried: Arc<AtomicBool>,
     /// The node has left the swarm.
-    left: RwLock<bool>,
+    has_left: RwLock<bool>,
 }
 
 /// The networks assigned to this node, by id.
 #[derive(Debug, Default)]
 struct Networks {
     /// Networks that are set up on this node.
-    here: HashMap<NetworkId, AssignedNetworkInfo>,
+    configured: HashMap<NetworkId, AssignedNetworkInfo>,
     /// Networks that failed permanently, with the reason.
     refused: HashMap<NetworkId, String>,
     /// Networks whose last setup attempt failed, with the reason.
@@ -145,9 +145,9 @@ struct Networks {
     /// VXLAN IDs that were already in use at the last attempt.
     clashing: BTreeSet<u32>,
     /// VXLAN IDs that were reported to the managers as taken.
-    taken: BTreeSet<u32>,
+    taken_vnis: BTreeSet<u32>,
     /// The intent for which the routing mesh's ports were last reserved.
-    settled: Option<NodeIntent>,
+    reserved_intent: Option<NodeIntent>,
     /// Published ports that are left to host processes.
     listened: BTreeSet<listeners::Port>,
     /// Published ports that are left to standalone containers.
@@ -155,56 +155,57 @@ struct Networks {
     /// The ports of standalone containers, as last reported to the managers.
     of_singles: BTreeSet<listeners::Port>,
     /// When the containers' namespaces were last checked.
-    looked: Option<Instant>,
+    last_checked: Option<Instant>,
 }
 
 impl Networks {
     /// The VXLAN IDs that are unavailable on this node. Once reported, an ID stays listed, or the managers would
     /// allocate it again.
     fn taken_vnis(&mut self) -> Vec<u32> {
-        self.taken.extend(&self.clashing);
-        self.taken.iter().copied().collect()
+        self.taken_vnis.extend(&self.clashing);
+        self.taken_vnis.iter().copied().collect()
     }
 
     /// Findings for assigned networks that are failed or incomplete. A kernel check cannot detect what was left out of
     /// the plan.
     fn diagnose_failed_networks(&self) -> Vec<Finding> {
-        let lacking: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
+        let failures: BTreeSet<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
         let finding = |(id, reason)| {
             Finding::new(
                 format!("network {id} is not set up as the swarm specifies: {reason}"),
                 format!("change or remove the cause named above; `skep network inspect {id}` lists the affected nodes"),
             )
         };
-        lacking.into_iter().map(finding).collect()
+        failures.into_iter().map(finding).collect()
     }
 
     /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
     /// will resolve it.
-    fn join_errors_by_network(&self, wanted: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
+    fn join_errors_by_network(&self, desired: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
         let outcome = |network: &AssignedNetwork| {
             let mends = self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
             let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
             (network.id.to_string(), reason.filter(|_| !mends).cloned())
         };
-        wanted.iter().map(outcome).collect()
+        desired.iter().map(outcome).collect()
     }
 
     /// Records which networks are missing, and the error of the data plane as a whole, if any. Networks that were
     /// already set up remain.
-    fn record_network_failures(&mut self, wanted: &[AssignedNetwork], error: Option<String>) {
+    fn record_network_failures(&mut self, desired: &[AssignedNetwork], error: Option<String>) {
         if let Some(reason) = &error {
-            let missing = wanted.iter().filter(|network| !self.here.contains_key(&network.id));
+            let missing = desired.iter().filter(|network| !self.configured.contains_key(&network.id));
             self.failed.extend(missing.map(|network| (network.id.clone(), reason.clone())));
         }
         self.error = error;
-        let lacking: Vec<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
-        let is_decided =
-            |id: &NetworkId| wanted.iter().any(|network| network.id == *id) || lacking.iter().any(|(of, _)| *of == id);
+        let failures: Vec<_> = self.incomplete.iter().chain(&self.refused).chain(&self.failed).collect();
+        let is_decided = |id: &NetworkId| {
+            desired.iter().any(|network| network.id == *id) || failures.iter().any(|(failed_id, _)| *failed_id == id)
+        };
         self.lacked.retain(|(id, _)| !is_decided(id));
-        // Bounded, because the node is not told when the swarm removes a network.
+        // Bounded, because the node is not notified when the swarm removes a network.
         self.lacked.drain(..self.lacked.len().saturating_sub(MAX_REMEMBERED_FAILURES));
-        self.lacked.extend(lacking.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
+        self.lacked.extend(failures.into_iter().map(|(id, reason)| (id.clone(), reason.clone())));
     }
 }
 
@@ -221,28 +222,28 @@ impl NodeExecutor {
         });
         let proxy = Supervisor::new(runtime.clone(), certificate_bundle.clone());
         let pulls = pulls::Pulls::new(runtime.clone(), registries);
-        let machine = ExecutorState {
+        let state = ExecutorState {
             runtime,
             containers: Mutex::default(),
             networks: Mutex::default(),
-            residents: Mutex::default(),
+            endpoint_cache: Mutex::default(),
             ports: Mutex::default(),
             proxy,
-            stirred: Arc::default(),
+            standalone_changed: Arc::default(),
             watcher,
             starts: Limiter::new(STARTS_PER_CPU * processor_count()),
             removals: Limiter::new(MAX_CONCURRENT_REMOVALS),
             one_off_clients: one_off::OneOffClients::default(),
-            looks: Limiter::new(MAX_CONCURRENT_OBSERVES),
+            observations: Limiter::new(MAX_CONCURRENT_OBSERVES),
             pulls,
             tried: Arc::default(),
-            left: RwLock::default(),
+            has_left: RwLock::default(),
         };
-        let machine = Arc::new(machine);
+        let state = Arc::new(state);
         let http = ClientSettings::new(certificate_bundle);
         Ok(Self {
-            volumes: Arc::new(volumes::NodeVolumes::new(Arc::clone(&machine))),
-            machine,
+            volumes: Arc::new(volumes::NodeVolumes::new(Arc::clone(&state))),
+            state,
             health: tokio::sync::Mutex::default(),
             upgrader: None,
             engine: None,
@@ -264,22 +265,22 @@ impl NodeExecutor {
 
     /// Removes unused images whenever the disk is nearly full. The future never completes.
     pub fn collect_images(&self, policy: ImageGcPolicy) -> BoxFuture<'static, ()> {
-        Box::pin(Arc::clone(&self.machine.pulls.collector).run(policy))
+        Box::pin(Arc::clone(&self.state.pulls.collector).run(policy))
     }
 
     /// To be notified when standalone containers are added or removed.
     pub fn container_change_notifier(&self) -> Arc<Notify> {
-        Arc::clone(&self.machine.stirred)
+        Arc::clone(&self.state.standalone_changed)
     }
 
     /// The supervisor of the HTTP proxy.
     pub fn proxy(&self) -> Arc<Supervisor> {
-        Arc::clone(&self.machine.proxy)
+        Arc::clone(&self.state.proxy)
     }
 
     /// The pull metrics, which keep updating.
     pub fn pull_metrics(&self) -> PullMetrics {
-        self.machine.pulls.metrics()
+        self.state.pulls.metrics()
     }
 }
 
@@ -288,13 +289,13 @@ impl ExecutorState {
         self.networks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where a container's own files are.
+    /// The directory of a container's state files.
     fn container_directory(&self, id: &str) -> PathBuf {
         self.runtime.roots().root.join("containers").join(id)
     }
 
     fn lock_endpoint_cache(&self) -> MutexGuard<'_, network::EndpointCache> {
-        self.residents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.endpoint_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_mesh_ports(&self) -> MutexGuard<'_, HeldPorts> {
@@ -309,9 +310,9 @@ impl ExecutorState {
         }
         let (net, tried) = (self.runtime.net().clone(), Arc::clone(&self.tried));
         let work = move || {
-            let has_answer =
+            let is_conclusive =
                 net.probe_and_fix_checksums().inspect_err(|error| tracing::debug!(%error, "checksum probe failed"));
-            tried.store(has_answer.unwrap_or(false), Ordering::Relaxed);
+            tried.store(is_conclusive.unwrap_or(false), Ordering::Relaxed);
         };
         if std::thread::Builder::new().name("checksums".to_owned()).spawn(work).is_err() {
             self.tried.store(false, Ordering::Relaxed);
@@ -319,14 +320,14 @@ impl ExecutorState {
     }
 
     fn assigned_network(&self, network: &str) -> Option<AssignedNetworkInfo> {
-        self.lock_networks().here.get(network).cloned()
+        self.lock_networks().configured.get(network).cloned()
     }
 
     /// Runs `work` that creates swarm resources, unless the node has left. Started work continues even if its future is
     /// dropped; `leave` waits for it, and nothing starts afterwards.
     fn run_if_still_in_swarm<T>(&self, work: impl FnOnce() -> Result<T, ExecutorError>) -> Result<T, ExecutorError> {
-        let left = self.left.read().unwrap_or_else(PoisonError::into_inner);
-        match *left {
+        let has_left = self.has_left.read().unwrap_or_else(PoisonError::into_inner);
+        match *has_left {
             true => Err(ExecutorError::Fatal("this node has left the swarm".to_owned())),
             false => work(),
         }
@@ -346,7 +347,7 @@ impl ExecutorState {
     /// The container of a task, if there is one.
     fn find_task_container(&self, task: &Task) -> Result<Option<String>, ExecutorError> {
         let containers = self.lock_task_containers()?;
-        let Some(id) = containers.as_ref().and_then(|known| known.get(&task.id)) else { return Ok(None) };
+        let Some(id) = containers.as_ref().and_then(|by_task| by_task.get(&task.id)) else { return Ok(None) };
         match self.runtime.resolve(id) {
             Ok(id) => Ok(Some(id)),
             Err(error) if error.is_not_found() => Ok(None),
@@ -354,13 +355,13 @@ impl ExecutorState {
         }
     }
 
-    /// Notes which container a task has now.
+    /// Records a task's current container.
     fn set_task_container(&self, task: &Task, id: Option<String>) {
         let mut containers = self.containers.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(known) = containers.as_mut() else { return };
+        let Some(by_task) = containers.as_mut() else { return };
         match id {
-            Some(id) => known.insert(task.id.clone(), id),
-            None => known.remove(&task.id),
+            Some(id) => by_task.insert(task.id.clone(), id),
+            None => by_task.remove(&task.id),
         };
     }
 }
@@ -404,22 +405,22 @@ async fn run_on_own_thread<T: Send + 'static>(
 ) -> Result<T, ExecutorError> {
     let span = tracing::Span::current();
     let (done, outcome) = tokio::sync::oneshot::channel();
-    let begun = std::thread::Builder::new().name("waiting".to_owned()).spawn(move || done.send(span.in_scope(work)));
-    begun.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
+    let spawned = std::thread::Builder::new().name("waiting".to_owned()).spawn(move || done.send(span.in_scope(work)));
+    spawned.map_err(|error| ExecutorError::Temporary(format!("cannot start a thread: {error}")))?;
     outcome.await.map_err(|_| interrupted_error())?
 }
 
 #[async_trait]
 impl Executor for NodeExecutor {
     async fn describe(&self, data_path_addr: &str) -> Result<NodeDescription, ExecutorError> {
-        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
+        let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         let data_path = data_path_addr.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
         run_on_blocking_pool(move || {
             let cpus = i64::try_from(processor_count()).unwrap_or(i64::MAX);
             // If it cannot be read, the managers keep the previous description.
             let advertised = engine.map(|engine| engine.advertised()).transpose().map_err(from_engine_error)?;
             let (engine_labels, generic_resources) = advertised.unwrap_or_default();
-            let around = machine.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
+            let underlay = state.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
             Ok(NodeDescription {
                 hostname: hostname(),
                 platform: Some(Platform { architecture: std::env::consts::ARCH.to_owned(), os: "linux".to_owned() }),
@@ -430,12 +431,12 @@ impl Executor for NodeExecutor {
                 }),
                 engine_version: VERSION.to_owned(),
                 engine_labels,
-                load_balancer: load_balancer(machine.runtime.net()).to_owned(),
-                devices: machine.runtime.devices().names().take(DEVICES_MAX).map(str::to_owned).collect(),
+                load_balancer: load_balancer(state.runtime.net()).to_owned(),
+                devices: state.runtime.devices().names().take(DEVICES_MAX).map(str::to_owned).collect(),
                 keeps_source: true,
-                underlay_mtu: around.underlay_mtu.unwrap_or(0),
-                routes: around.routes.iter().map(ToString::to_string).collect(),
-                taken_vnis: machine.lock_networks().taken_vnis(),
+                underlay_mtu: underlay.underlay_mtu.unwrap_or(0),
+                routes: underlay.routes.iter().map(ToString::to_string).collect(),
+                taken_vnis: state.lock_networks().taken_vnis(),
                 ..NodeDescription::default()
             })
         })
@@ -443,19 +444,19 @@ impl Executor for NodeExecutor {
     }
 
     async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
-        let (machine, engine, network) = (Arc::clone(&self.machine), self.engine.clone(), network.clone());
+        let (state, engine, network) = (Arc::clone(&self.state), self.engine.clone(), network.clone());
         run_on_blocking_pool(move || {
-            machine.run_if_still_in_swarm(|| {
+            state.run_if_still_in_swarm(|| {
                 if let Some(engine) = engine {
                     engine.update_firewall(Some(&network));
                 }
-                let result = network::configure_data_plane(&machine, &network);
-                machine
+                let result = network::configure_data_plane(&state, &network);
+                state
                     .lock_networks()
                     .record_network_failures(&network.tables.networks, result.as_ref().err().map(ToString::to_string));
-                let outcomes = machine.lock_networks().join_errors_by_network(&network.tables.networks);
-                machine.runtime.net().store_network_outcomes(&outcomes);
-                machine.proxy.configure(&network);
+                let outcomes = state.lock_networks().join_errors_by_network(&network.tables.networks);
+                state.runtime.net().store_network_outcomes(&outcomes);
+                state.proxy.configure(&network);
                 result
             })
         })
@@ -463,7 +464,7 @@ impl Executor for NodeExecutor {
     }
 
     async fn measure_health(&self) -> Option<skep_cluster::api::NodeHealth> {
-        Some(self.health.lock().await.measure(&self.machine).await)
+        Some(self.health.lock().await.measure(&self.state).await)
     }
 
     fn busy_quarters(&self) -> u32 {
@@ -471,31 +472,30 @@ impl Executor for NodeExecutor {
     }
 
     async fn network_report(&self) -> NetworkReport {
-        let machine = Arc::clone(&self.machine);
-        run_on_blocking_pool(move || Ok(network::build_network_report(&machine))).await.unwrap_or_default()
+        let state = Arc::clone(&self.state);
+        run_on_blocking_pool(move || Ok(network::build_network_report(&state))).await.unwrap_or_default()
     }
 
     async fn network_news(&self) {
         loop {
             // Cancel safe: both arms only wait.
             tokio::select! {
-                () = self.machine.stirred.notified() => {}
-                () = self.machine.proxy.wait_for_report_change() => return,
+                () = self.state.standalone_changed.notified() => {}
+                () = self.state.proxy.wait_for_report_change() => return,
             }
-            let machine = Arc::clone(&self.machine);
-            if run_on_blocking_pool(move || Ok(listeners::standalone_ports_changed(&machine))).await.unwrap_or_default()
-            {
+            let state = Arc::clone(&self.state);
+            if run_on_blocking_pool(move || Ok(listeners::standalone_ports_changed(&state))).await.unwrap_or_default() {
                 return;
             }
         }
     }
 
     async fn usage(&self, tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
-        let machine = Arc::clone(&self.machine);
+        let state = Arc::clone(&self.state);
         let used = move |task: Arc<Task>| {
-            // One that ends meanwhile uses nothing.
-            let id = machine.find_task_container(&task).ok()??;
-            let UsageSample { counted, received_bytes, sent_bytes } = machine.runtime.usage(&id).ok()??;
+            // A task that exits meanwhile reports no usage.
+            let id = state.find_task_container(&task).ok()??;
+            let UsageSample { counted, received_bytes, sent_bytes } = state.runtime.usage(&id).ok()??;
             let cgroup::Usage { cpu_ns, memory_bytes, read_bytes, written_bytes } = counted;
             Some((task, Usage { cpu_ns, memory_bytes, received_bytes, sent_bytes, read_bytes, written_bytes }))
         };
@@ -503,24 +503,24 @@ impl Executor for NodeExecutor {
     }
 
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
-        Arc::new(controller::TaskController::new(Arc::clone(&self.machine), Arc::clone(task)))
+        Arc::new(controller::TaskController::new(Arc::clone(&self.state), Arc::clone(task)))
     }
 
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError> {
-        let machine = Arc::clone(&self.machine);
+        let state = Arc::clone(&self.state);
         run_on_blocking_pool(move || {
-            let found = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            let found = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             Ok(found.into_iter().map(|(task, _)| task.into()).collect())
         })
         .await
     }
 
     fn shelf(&self) -> Option<Arc<dyn ImageShelf>> {
-        Some(Arc::new(self.machine.pulls.sharing.clone()))
+        Some(Arc::new(self.state.pulls.sharing.clone()))
     }
 
     fn meet(&self, peers: Arc<dyn ImagePeers>) {
-        self.machine.pulls.sharing.set_peers(peers);
+        self.state.pulls.sharing.set_peers(peers);
     }
 
     fn volume_host(&self) -> Option<Arc<dyn skep_cluster::executor::VolumeHost>> {
@@ -542,8 +542,8 @@ impl Executor for NodeExecutor {
     async fn maintain(&self, request: Vec<u8>) -> Result<Vec<u8>, ExecutorError> {
         let refused = || ExecutorError::Fatal("this node does not support remote maintenance".to_owned());
         let engine = self.engine.as_ref().ok_or_else(refused)?;
-        let answer = engine.maintain(&request, Box::pin(self.machine.pulls.sharing.fetch_service_images())).await;
-        answer.map_err(|error| ExecutorError::Fatal(chain_of(&error)))
+        let response = engine.maintain(&request, Box::pin(self.state.pulls.sharing.fetch_service_images())).await;
+        response.map_err(|error| ExecutorError::Fatal(chain_of(&error)))
     }
 
     fn upgrader(&self) -> Option<Arc<dyn Upgrader>> {
@@ -556,7 +556,7 @@ impl Executor for NodeExecutor {
         tasks: &[Arc<Task>],
         options: &skep_cluster::model::LogOptions,
     ) -> Option<futures::stream::BoxStream<'static, log_search::Batch>> {
-        Some(log_search::search_logs(Arc::clone(&self.machine), search.clone(), tasks.to_vec(), options.clone()))
+        Some(log_search::search_logs(Arc::clone(&self.state), search.clone(), tasks.to_vec(), options.clone()))
     }
 
     async fn look_up(&self, name: &str) -> Result<Vec<IpAddr>, ExecutorError> {
@@ -564,11 +564,11 @@ impl Executor for NodeExecutor {
     }
 
     async fn examine_network(&self, repair: bool) -> Result<Vec<u8>, ExecutorError> {
-        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
+        let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         run_on_blocking_pool(move || {
-            let mut found = machine.runtime.examine_network(repair).map_err(from_runtime_error)?;
-            found.extend(machine.lock_networks().diagnose_failed_networks());
-            found.extend(machine.proxy.diagnose_firewall());
+            let mut found = state.runtime.examine_network(repair).map_err(from_runtime_error)?;
+            found.extend(state.lock_networks().diagnose_failed_networks());
+            found.extend(state.proxy.diagnose_firewall());
             found.extend(engine.iter().flat_map(|engine| engine.diagnose()));
             serde_json::to_vec(&found).map_err(|error| ExecutorError::Fatal(error.to_string()))
         })
@@ -576,36 +576,36 @@ impl Executor for NodeExecutor {
     }
 
     fn enter(&self) {
-        *self.machine.left.write().unwrap_or_else(PoisonError::into_inner) = false;
+        *self.state.has_left.write().unwrap_or_else(PoisonError::into_inner) = false;
     }
 
     async fn leave(&self) -> Result<(), ExecutorError> {
         self.volumes.release_all().await;
-        let (machine, engine) = (Arc::clone(&self.machine), self.engine.clone());
+        let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
         run_on_blocking_pool(move || {
-            let mut left = machine.left.write().unwrap_or_else(PoisonError::into_inner);
-            *left = true;
+            let mut has_left = state.has_left.write().unwrap_or_else(PoisonError::into_inner);
+            *has_left = true;
             if let Some(engine) = engine {
                 engine.update_firewall(None);
             }
-            crate::volume_data::marks::end_prune_protection(&machine.runtime);
-            let stopped = machine.proxy.stop();
-            machine.runtime.net().drain_local_tasks();
+            crate::volume_data::marks::end_prune_protection(&state.runtime);
+            let stopped = state.proxy.stop();
+            state.runtime.net().drain_local_tasks();
             // A container that cannot be removed does not block the removal of the others or of the networks.
-            let containers = machine.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
+            let containers = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             let mut removed = Vec::with_capacity(containers.len());
             parallel::each(
                 &containers,
                 MAX_CONCURRENT_REMOVALS,
-                |(_, id)| remove_container(&machine.runtime, id),
+                |(_, id)| remove_container(&state.runtime, id),
                 |one| removed.push(one),
             );
             // No agent would expire them, and the next swarm must not read them.
-            removed.push(machine.runtime.log_archive().remove(|_| true).map(drop).map_err(from_runtime_error));
-            *machine.lock_networks() = Networks::default();
-            machine.lock_mesh_ports().retain(&[]);
-            network::reconcile_node_local_networks(machine.runtime.net(), &[]);
-            machine.runtime.net().teardown_node().map_err(from_net_error)?;
+            removed.push(state.runtime.log_archive().remove(|_| true).map(drop).map_err(from_runtime_error));
+            *state.lock_networks() = Networks::default();
+            state.lock_mesh_ports().retain(&[]);
+            network::reconcile_node_local_networks(state.runtime.net(), &[]);
+            state.runtime.net().teardown_node().map_err(from_net_error)?;
             stopped.map_err(|error| ExecutorError::Temporary(format!("cannot stop the proxy: {error}")))?;
             removed.into_iter().collect()
         })
@@ -642,25 +642,25 @@ mod tests {
         let runtime = Runtime::open(Roots { root, run_root, cgroup_parent: "/skep-leave-test".to_owned() }).unwrap();
         let registries: Registries = Box::new(|| Ok(PullOptions::default()));
         let executor = NodeExecutor::new(runtime, registries).unwrap();
-        let machine = &executor.machine;
+        let state = &executor.state;
         assert!(
-            machine.run_if_still_in_swarm(|| Ok(machine.left.try_write().is_err())).unwrap(),
+            state.run_if_still_in_swarm(|| Ok(state.has_left.try_write().is_err())).unwrap(),
             "who leaves has to wait for it"
         );
         executor.leave().await.unwrap();
-        let late = executor.configure_network(&NodeNetwork::default()).await;
-        assert!(late.is_err_and(|error| error.to_string().contains("has left the swarm")));
+        let after_leave = executor.configure_network(&NodeNetwork::default()).await;
+        assert!(after_leave.is_err_and(|error| error.to_string().contains("has left the swarm")));
         executor.enter();
         executor.configure_network(&NodeNetwork::default()).await.unwrap();
     }
 
     #[test]
-    fn no_network_is_made_behind_a_node_that_leaves() {
-        let apart = std::thread::spawn(|| {
-            // Leaving clears the network of this thread, and of those that it starts.
+    fn network_configuration_is_rejected_after_node_leaves_swarm() {
+        let isolated = std::thread::spawn(|| {
+            // Leaving clears the network namespace, so give this thread and its children a new one.
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(leave_and_enter());
         });
-        apart.join().unwrap();
+        isolated.join().unwrap();
     }
 }

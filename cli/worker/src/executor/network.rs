@@ -27,30 +27,30 @@ const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Configures the data plane to match the assignment.
 pub(super) fn configure_data_plane(
-    machine: &ExecutorState,
+    executor: &ExecutorState,
     network: &NodeNetwork,
 ) -> Result<NetworkConfigResult, ExecutorError> {
     let tables = &network.tables;
     if tables.networks.is_empty() && tables.endpoints.is_empty() && network.data_path_addr.is_empty() {
-        *machine.lock_networks() = Networks::default();
-        *machine.lock_endpoint_cache() = EndpointCache::default();
-        machine.lock_mesh_ports().retain(&[]);
-        reconcile_node_local_networks(machine.runtime.net(), &[]);
-        return machine.runtime.net().teardown_node().map(|()| NetworkConfigResult::default()).map_err(from_net_error);
+        *executor.lock_networks() = Networks::default();
+        *executor.lock_endpoint_cache() = EndpointCache::default();
+        executor.lock_mesh_ports().retain(&[]);
+        reconcile_node_local_networks(executor.runtime.net(), &[]);
+        return executor.runtime.net().teardown_node().map(|()| NetworkConfigResult::default()).map_err(from_net_error);
     }
-    let (mut intent, mut refused) = build_node_intent(network, &mut machine.lock_endpoint_cache())?;
-    refused.extend(reconcile_node_local_networks(machine.runtime.net(), &tables.networks));
-    let deaf = listeners::reserve_mesh_ports(machine, &mut intent);
-    if machine.lock_networks().looked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
-        machine.runtime.restore_namespaces();
-        machine.lock_networks().looked = Some(Instant::now());
+    let (mut intent, mut refused) = build_node_intent(network, &mut executor.lock_endpoint_cache())?;
+    refused.extend(reconcile_node_local_networks(executor.runtime.net(), &tables.networks));
+    let blocked_ports = listeners::reserve_mesh_ports(executor, &mut intent);
+    if executor.lock_networks().last_checked.is_none_or(|at| at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
+        executor.runtime.restore_namespaces();
+        executor.lock_networks().last_checked = Some(Instant::now());
     }
-    let report = machine.runtime.net().apply_node(&intent).map_err(from_net_error)?;
-    for (protocol, port) in deaf.iter().filter(|_| report.operations > 0) {
+    let report = executor.runtime.net().apply_node(&intent).map_err(from_net_error)?;
+    for (protocol, port) in blocked_ports.iter().filter(|_| report.operations > 0) {
         tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
                          and will receive no traffic");
     }
-    let (mut failed, mut troubles, mut clashing) = (HashMap::new(), Vec::new(), BTreeSet::new());
+    let (mut failed, mut errors, mut clashing) = (HashMap::new(), Vec::new(), BTreeSet::new());
     for failure in report.failures {
         if let Error::VxlanIdentifierTaken { vni, .. } = failure.error {
             clashing.insert(vni);
@@ -66,68 +66,77 @@ pub(super) fn configure_data_plane(
         match failure.network {
             Some(id) if !failure.error.is_retryable() => _ = refused.insert(id.as_str().into(), reason),
             Some(id) => {
-                troubles.push(format!("network {id}: {reason}"));
+                errors.push(format!("network {id}: {reason}"));
                 failed.insert(id.as_str().into(), reason);
             }
-            None => troubles.push(reason),
+            None => errors.push(reason),
         }
     }
     let missing = {
-        let mut known = machine.lock_networks();
-        // Only now may tasks join: their networks are there. One of which a part could not be changed is still there.
-        failed.retain(|id, _| !known.here.contains_key(id));
-        let is_here = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
-        let here = tables.networks.iter().filter(|network| is_here(&network.id));
-        let assigned = |of: &AssignedNetwork| AssignedNetworkInfo {
-            name: of.name.clone(),
-            ingress: of.ingress,
-            own: !of.driver.is_empty(),
+        let mut network_state = executor.lock_networks();
+        // Tasks may join only now that their networks exist. A network whose update partly failed still exists.
+        failed.retain(|id, _| !network_state.configured.contains_key(id));
+        let is_configured = |id: &model::NetworkId| !refused.contains_key(id) && !failed.contains_key(id);
+        let configured = tables.networks.iter().filter(|network| is_configured(&network.id));
+        let assigned = |assignment: &AssignedNetwork| AssignedNetworkInfo {
+            name: assignment.name.clone(),
+            ingress: assignment.ingress,
+            is_local: !assignment.driver.is_empty(),
         };
-        let here = here.map(|of| (of.id.clone(), assigned(of))).collect();
-        let before = std::mem::take(&mut *known);
+        let configured = configured.map(|assignment| (assignment.id.clone(), assigned(assignment))).collect();
+        let before = std::mem::take(&mut *network_state);
         let incomplete = collect_incomplete_network_reasons(&report.left_out, &before.incomplete);
-        let displaced = report.displaced.iter().map(|taken| (taken.protocol, taken.port)).collect();
-        *known =
-            Networks { here, refused, failed: failed.clone(), incomplete, error: None, clashing, displaced, ..before };
+        let displaced = report.displaced.iter().map(|conflict| (conflict.protocol, conflict.port)).collect();
+        *network_state = Networks {
+            configured,
+            refused,
+            failed: failed.clone(),
+            incomplete,
+            error: None,
+            clashing,
+            displaced,
+            ..before
+        };
         failed.into_iter().collect()
     };
     // Logged only when something changed, not for every change to an unrelated task.
-    for taken in report.displaced.iter().filter(|_| report.operations > 0) {
+    for conflict in report.displaced.iter().filter(|_| report.operations > 0) {
         tracing::warn!(
-            port = taken.port,
-            protocol = %taken.protocol,
-            service.name = taken.service,
-            container.name = taken.container,
+            port = conflict.port,
+            protocol = %conflict.protocol,
+            service.name = conflict.service,
+            container.name = conflict.container,
             "a published port of the service is forwarded to a container on this node, which was using it first"
         );
     }
     if report.operations > 0 {
         tracing::debug!(operations = report.operations, "data plane changed");
     } else {
-        machine.spawn_checksum_probe();
+        executor.spawn_checksum_probe();
     }
     // Include all of them: the text is compared to detect that the errors are unchanged.
-    let trouble = (!troubles.is_empty()).then(|| troubles.join("; "));
-    Ok(NetworkConfigResult { missing, trouble, changes: report.operations })
+    let error_summary = (!errors.is_empty()).then(|| errors.join("; "));
+    Ok(NetworkConfigResult { missing, trouble: error_summary, changes: report.operations })
 }
 
-/// One reason for each incomplete network. Logs the reasons that are not in `known`.
+/// One reason for each incomplete network. Logs the reasons that are not in `previous`.
 fn collect_incomplete_network_reasons(
     left_out: &[(NetworkId, Error)],
-    known: &HashMap<model::NetworkId, String>,
+    previous: &HashMap<model::NetworkId, String>,
 ) -> HashMap<model::NetworkId, String> {
     let reasons: HashMap<_, _> = left_out.iter().map(|(id, error)| (id.as_str().into(), chain_of(error))).collect();
-    for (id, reason) in reasons.iter().filter(|(id, reason)| known.get::<model::NetworkId>(id) != Some(reason)) {
+    for (id, reason) in reasons.iter().filter(|(id, reason)| previous.get::<model::NetworkId>(id) != Some(reason)) {
         tracing::error!(network.id = %id, error = reason, "cannot set up a service or endpoint on this network; it is skipped");
     }
     reasons
 }
 
 /// Reports the port conflicts and network failures on this host.
-pub(super) fn build_network_report(machine: &ExecutorState) -> NetworkReport {
-    let listened = listeners::listening_ports_to_report(machine);
-    let failures = machine.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
-    NetworkReport { listened, failures, proxy_error: machine.proxy.error() }
+pub(super) fn build_network_report(executor: &ExecutorState) -> NetworkReport {
+    let listened = listeners::listening_ports_to_report(executor);
+    let failures =
+        executor.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
+    NetworkReport { listened, failures, proxy_error: executor.proxy.error() }
 }
 
 /// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
@@ -135,18 +144,20 @@ pub(super) fn reconcile_node_local_networks(
     net: &Net,
     assigned: &[AssignedNetwork],
 ) -> HashMap<model::NetworkId, String> {
-    let own: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
+    let node_local: Vec<&AssignedNetwork> = assigned.iter().filter(|network| !network.driver.is_empty()).collect();
     let present = net.networks().list().unwrap_or_default();
-    for gone in present.iter().filter(|network| network.is_swarms) {
-        // One that a container is still on goes the next time.
-        if !own.iter().any(|network| network.id.as_str() == gone.id.as_str())
-            && let Err(error) = net.remove_network(gone.id.as_str())
+    for existing in present.iter().filter(|network| network.is_swarms) {
+        // A network that still has a container is removed on the next pass.
+        if !node_local.iter().any(|network| network.id.as_str() == existing.id.as_str())
+            && let Err(error) = net.remove_network(existing.id.as_str())
         {
-            tracing::debug!(network.id = %gone.id, %error, "cannot remove an unassigned swarm network yet");
+            tracing::debug!(network.id = %existing.id, %error, "cannot remove an unassigned swarm network yet");
         }
     }
-    let missing = own.into_iter().filter(|own| !present.iter().any(|network| network.id.as_str() == own.id.as_str()));
-    let make = |network: &AssignedNetwork| -> Result<(), String> {
+    let missing = node_local
+        .into_iter()
+        .filter(|node_local| !present.iter().any(|network| network.id.as_str() == node_local.id.as_str()));
+    let create = |network: &AssignedNetwork| -> Result<(), String> {
         let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
             .into_iter()
             .find(|driver| driver.name() == network.driver)
@@ -160,7 +171,7 @@ pub(super) fn reconcile_node_local_networks(
         };
         net.networks().create(&spec).map(drop).map_err(|error| chain_of(&error))
     };
-    missing.filter_map(|network| Some((network.id.clone(), make(network).err()?))).collect()
+    missing.filter_map(|network| Some((network.id.clone(), create(network).err()?))).collect()
 }
 
 /// The host addresses and ports on which the routing mesh accepts traffic for these services.
@@ -169,20 +180,20 @@ pub(super) fn ingress_host_ports<'a>(
     services: impl IntoIterator<Item = &'a Arc<ServiceIntent>>,
 ) -> Vec<HostPort> {
     let has_ipv6 = intent.networks.iter().any(|network| network.ingress && network.ipv6_subnet.is_some());
-    let everywhere = || {
+    let wildcard_addresses = || {
         let ipv6 = has_ipv6.then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         std::iter::once(IpAddr::V4(Ipv4Addr::UNSPECIFIED)).chain(ipv6).collect()
     };
     let ports = services.into_iter().flat_map(|service| &service.ports);
-    let held = ports.flat_map(|port| {
-        let hosts: Vec<IpAddr> = port.host_ip.map_or_else(everywhere, |address| vec![address]);
+    let host_ports = ports.flat_map(|port| {
+        let hosts: Vec<IpAddr> = port.host_ip.map_or_else(wildcard_addresses, |address| vec![address]);
         hosts.into_iter().map(|host| (host, port.published, port.protocol))
     });
-    held.collect()
+    host_ports.collect()
 }
 
-fn invalid_assignment_error(what: &str, value: &str) -> ExecutorError {
-    ExecutorError::Fatal(format!("the managers assigned {what} {value:?}, which is invalid"))
+fn invalid_assignment_error(field: &str, value: &str) -> ExecutorError {
+    ExecutorError::Fatal(format!("the managers assigned {field} {value:?}, which is invalid"))
 }
 
 fn parse_address(text: &str) -> Result<Ipv4Addr, ExecutorError> {
@@ -197,7 +208,7 @@ fn parse_network_id(text: &str) -> Result<NetworkId, ExecutorError> {
 /// others. Local containers are not listed; they connect by themselves.
 fn build_node_intent(
     network: &NodeNetwork,
-    known: &mut EndpointCache,
+    cache: &mut EndpointCache,
 ) -> Result<(NodeIntent, HashMap<model::NetworkId, String>), ExecutorError> {
     let mut refused = HashMap::new();
     let mut intent = NodeIntent::new(network.node_id.to_string(), parse_address(&network.data_path_addr)?);
@@ -216,7 +227,7 @@ fn build_node_intent(
             }
         }
     }
-    (intent.endpoints, intent.services) = (known.refresh_endpoints(network), known.refresh_services(network));
+    (intent.endpoints, intent.services) = (cache.refresh_endpoints(network), cache.refresh_services(network));
     intent.sealed = encrypted_peers(&intent, &network.keys);
     Ok((intent, refused))
 }
@@ -235,24 +246,24 @@ impl EndpointCache {
     /// The nodes that share an overlay with this one, and their data path addresses. The list starts after this node, so
     /// that the nodes do not all ping the same one first.
     pub(super) fn tunnel_peers(&self) -> Option<Vec<(model::NodeId, Ipv4Addr)>> {
-        let own = self.node_id.as_ref()?;
+        let local_id = self.node_id.as_ref()?;
         let balancers = self.endpoints.0.iter().filter(|it| it.task_id.is_empty() && it.names.is_empty());
-        let others = balancers.filter(|it| it.node_id != *own);
-        let peers: BTreeSet<_> = others.map(|it| (it.node_id < *own, &it.node_id, &it.node_addr)).collect();
+        let others = balancers.filter(|it| it.node_id != *local_id);
+        let peers: BTreeSet<_> = others.map(|it| (it.node_id < *local_id, &it.node_id, &it.node_addr)).collect();
         Some(peers.into_iter().filter_map(|(_, id, address)| Some((id.clone(), address.parse().ok()?))).collect())
     }
 
     fn refresh_endpoints(&mut self, network: &NodeNetwork) -> Endpoints {
         self.node_id = Some(network.node_id.clone());
-        let ((known, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
-        // This node's balancers come with their networks.
-        let is_own =
+        let ((cached, read), assigned) = (&mut self.endpoints, &network.tables.endpoints);
+        // This node's load balancer endpoints are set up with their networks.
+        let is_local_balancer =
             |it: &NetworkEndpoint| it.node_id == network.node_id && it.task_id.is_empty() && it.names.is_empty();
-        for (old, new) in assigned.diff_against(known) {
+        for (old, new) in assigned.diff_against(cached) {
             if let Some(old) = old.and_then(|old| to_overlay_endpoint(old).ok()) {
                 read.remove(&old.key());
             }
-            match new.filter(|new| !is_own(new)).map(|new| (to_overlay_endpoint(new), &new.address)) {
+            match new.filter(|new| !is_local_balancer(new)).map(|new| (to_overlay_endpoint(new), &new.address)) {
                 Some((Ok(new), _)) => read.insert(new),
                 Some((Err(error), address)) => {
                     tracing::error!(address, %error, "skipping an endpoint: its assignment from the managers is invalid")
@@ -260,13 +271,13 @@ impl EndpointCache {
                 None => {}
             }
         }
-        known.clone_from(assigned);
+        cached.clone_from(assigned);
         read.clone()
     }
 
     fn refresh_services(&mut self, network: &NodeNetwork) -> Services {
-        let ((known, read), assigned) = (&mut self.services, &network.tables.services);
-        for (old, new) in assigned.diff_against(known) {
+        let ((cached, read), assigned) = (&mut self.services, &network.tables.services);
+        for (old, new) in assigned.diff_against(cached) {
             if let Some(old) = old.and_then(|old| to_service_intent(old).ok()) {
                 read.remove(&old.key());
             }
@@ -278,24 +289,25 @@ impl EndpointCache {
                 None => {}
             }
         }
-        known.clone_from(assigned);
+        cached.clone_from(assigned);
         read.clone()
     }
 }
 
 /// The peers on encrypted overlays, with the keys between each and this node. `None` if the keys are currently unknown.
 fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<EncryptedPeer>> {
-    let own = intent.data_path_address;
+    let local_address = intent.data_path_address;
     let sending = keys.get(keys.len().saturating_sub(2))?;
-    let seal =
+    let esp_key =
         |key: &NetworkKey, from, to| NumberedEspKey { number: key.number, seal: Seal(key.derive_esp_key(from, to)) };
     let encrypted = intent.networks.iter().filter(|network| network.encrypted);
     let on_them = encrypted.flat_map(|network| intent.endpoints.on_network(&network.id));
-    let nodes: BTreeSet<Ipv4Addr> = on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != own).collect();
+    let nodes: BTreeSet<Ipv4Addr> =
+        on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != local_address).collect();
     let peer = |node| EncryptedPeer {
         node,
-        outgoing: seal(sending, own, node),
-        incoming: keys.iter().map(|key| seal(key, node, own)).collect(),
+        outgoing: esp_key(sending, local_address, node),
+        incoming: keys.iter().map(|key| esp_key(key, node, local_address)).collect(),
     };
     Some(nodes.into_iter().map(peer).collect())
 }
@@ -303,7 +315,7 @@ fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<Encry
 fn to_overlay_intent(assigned: &AssignedNetwork, keeps_source: bool) -> Result<OverlayIntent, ExecutorError> {
     let net = |text: &String| text.parse::<Ipv4Net>().map_err(|_| invalid_assignment_error("the subnet", text));
     let subnet = net(&assigned.subnet)?;
-    let more = assigned.more_subnets.iter().map(net);
+    let extra_subnets = assigned.more_subnets.iter().map(net);
     let mtu = match assigned.driver_options.get(MTU_OPTION) {
         Some(text) => Some(text.parse().map_err(|_| invalid_assignment_error("the MTU", text))?),
         None => None,
@@ -317,7 +329,7 @@ fn to_overlay_intent(assigned: &AssignedNetwork, keeps_source: bool) -> Result<O
             text => Some(text.parse().map_err(|_| invalid_assignment_error("the IPv6 subnet", text))?),
         },
         gateway: parse_address(&assigned.gateway)?,
-        more_subnets: more.collect::<Result<_, _>>()?,
+        more_subnets: extra_subnets.collect::<Result<_, _>>()?,
         vni: assigned.vni,
         ingress: assigned.ingress,
         keeps_source: assigned.ingress && keeps_source,
@@ -394,7 +406,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assignments_become_an_intent() {
+    fn network_assignments_convert_to_node_intent() {
         let endpoint = |node: &str, task: &str, address: &str| {
             Arc::new(NetworkEndpoint {
                 network_id: "net1".into(),
@@ -467,18 +479,18 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_that_stay_are_not_read_again() {
+    fn endpoint_cache_reuses_unchanged_endpoints() {
         let endpoint = |last: u8, serving| {
             let (address, node_addr) = (format!("10.0.1.{last}"), "192.168.0.9".to_owned());
             let (network_id, task_id) = ("net1".into(), "t".into());
             Arc::new(NetworkEndpoint { network_id, address, node_addr, task_id, serving, ..NetworkEndpoint::default() })
         };
-        let (mut network, mut known) = (NodeNetwork::default(), EndpointCache::default());
+        let (mut network, mut cache) = (NodeNetwork::default(), EndpointCache::default());
         network.tables.endpoints = [2, 4, 5, 6].into_iter().map(|last| endpoint(last, false)).collect();
-        let before = known.refresh_endpoints(&network);
+        let before = cache.refresh_endpoints(&network);
         network.tables.endpoints.retain(|endpoint| endpoint.address.ends_with(['5', '6']));
         network.tables.endpoints.extend([endpoint(3, false), endpoint(5, true)]);
-        let after = known.refresh_endpoints(&network);
+        let after = cache.refresh_endpoints(&network);
         assert_eq!(after, EndpointCache::default().refresh_endpoints(&network));
         assert!(Arc::ptr_eq(before.iter().next_back().unwrap(), after.iter().next_back().unwrap()));
     }
@@ -488,13 +500,13 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn node_intent_rejects_invalid_data_path_address() {
         let network = NodeNetwork { data_path_addr: "nowhere".to_owned(), ..NodeNetwork::default() };
         assert!(build_node_intent(&network, &mut EndpointCache::default()).is_err());
     }
 
     #[test]
-    fn what_makes_no_sense_is_left_out_and_the_rest_stays() {
+    fn node_intent_skips_invalid_networks_and_keeps_valid_ones() {
         let overlay = |id: &str, options: &[(&str, &str)]| AssignedNetwork {
             id: id.into(),
             subnet: "10.0.1.0/24".to_owned(),
@@ -533,28 +545,28 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lacking_is_told_until_it_is_here() {
+    fn network_failure_is_reported_until_network_is_configured() {
         let assigned = |id: &str| [AssignedNetwork { id: id.into(), ..AssignedNetwork::default() }];
-        let lacked = |known: &Networks| known.lacked.iter().map(|(id, _)| id.to_string()).collect::<Vec<_>>();
+        let lacked = |networks: &Networks| networks.lacked.iter().map(|(id, _)| id.to_string()).collect::<Vec<_>>();
         let refused = [("lost".into(), "no such settings".to_owned())].into();
-        let mut known = Networks { refused, ..Networks::default() };
-        known.record_network_failures(&assigned("lost"), None);
-        assert!(known.diagnose_failed_networks()[0].problem.ends_with("as the swarm specifies: no such settings"));
-        known.refused.clear();
-        assert_eq!(known.diagnose_failed_networks(), []);
-        known.record_network_failures(&[], None);
-        assert_eq!(lacked(&known), ["lost"], "its task ended by that");
-        known.record_network_failures(&assigned("lost"), None);
-        assert!(known.lacked.is_empty());
+        let mut networks = Networks { refused, ..Networks::default() };
+        networks.record_network_failures(&assigned("lost"), None);
+        assert!(networks.diagnose_failed_networks()[0].problem.ends_with("as the swarm specifies: no such settings"));
+        networks.refused.clear();
+        assert_eq!(networks.diagnose_failed_networks(), []);
+        networks.record_network_failures(&[], None);
+        assert_eq!(lacked(&networks), ["lost"], "its task ended by that");
+        networks.record_network_failures(&assigned("lost"), None);
+        assert!(networks.lacked.is_empty());
 
         for number in 0..=MAX_REMEMBERED_FAILURES {
-            known.refused = [(number.to_string().as_str().into(), "no VXLAN".to_owned())].into();
-            known.record_network_failures(&[], None);
+            networks.refused = [(number.to_string().as_str().into(), "no VXLAN".to_owned())].into();
+            networks.record_network_failures(&[], None);
         }
-        known.refused.clear();
-        known.record_network_failures(&[], None);
+        networks.refused.clear();
+        networks.record_network_failures(&[], None);
         assert_eq!(
-            (lacked(&known).len(), lacked(&known)[0].as_str()),
+            (lacked(&networks).len(), lacked(&networks)[0].as_str()),
             (MAX_REMEMBERED_FAILURES, "1"),
             "the oldest are forgotten"
         );

@@ -39,7 +39,7 @@ impl OneOffClients {
         self.0.send_modify(|clients| {
             clients.entry(task.clone()).and_modify(|client| *client = Some(outcome.clone()));
         });
-        // The client has been told, so there is no retry.
+        // The client has received the error, so there is no retry.
         outcome.map_err(ExecutorError::Fatal)
     }
 

@@ -23,12 +23,12 @@ use super::NodeExecutor;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// An image of one empty layer, and how often it was asked for.
+/// An image with one empty layer, and its request count.
 struct Image {
     layer: Vec<u8>,
     config: Vec<u8>,
     manifest: Vec<u8>,
-    manifests_asked_for: AtomicUsize,
+    manifest_requests: AtomicUsize,
     down: AtomicBool,
 }
 
@@ -55,11 +55,11 @@ impl Image {
             }],
         });
         let manifest = serde_json::to_vec(&manifest).unwrap();
-        Self { layer, config, manifest, manifests_asked_for: AtomicUsize::new(0), down: AtomicBool::new(false) }
+        Self { layer, config, manifest, manifest_requests: AtomicUsize::new(0), down: AtomicBool::new(false) }
     }
 
-    fn asked(&self) -> usize {
-        self.manifests_asked_for.load(Ordering::SeqCst)
+    fn manifest_request_count(&self) -> usize {
+        self.manifest_requests.load(Ordering::SeqCst)
     }
 
     fn set_down(&self, down: bool) {
@@ -67,12 +67,12 @@ impl Image {
     }
 }
 
-async fn answer(State(image): State<Arc<Image>>, request: Request) -> Response {
+async fn handle_request(State(image): State<Arc<Image>>, request: Request) -> Response {
     let path = request.uri().path().to_owned();
     let is_manifest = path.contains("/manifests/");
     if is_manifest {
-        image.manifests_asked_for.fetch_add(1, Ordering::SeqCst);
-        // Long enough for the other tasks to come and ask, too.
+        image.manifest_requests.fetch_add(1, Ordering::SeqCst);
+        // Long enough for the other tasks to request the image too.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let status = |status| Response::builder().status(status).body(Body::empty()).unwrap();
@@ -102,7 +102,7 @@ impl World {
         let image = Arc::new(Image::new());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let registry = listener.local_addr().unwrap().to_string();
-        let router = axum::Router::new().fallback(answer).with_state(Arc::clone(&image));
+        let router = axum::Router::new().fallback(handle_request).with_state(Arc::clone(&image));
         tokio::spawn(async move { axum::serve(listener, router).await });
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots {
@@ -111,7 +111,7 @@ impl World {
             cgroup_parent: "/skep-pull-tests".to_owned(),
         };
         let options = || {
-            // One request for each look-up, so that counting the one counts the other.
+            // No retries, so that the request count equals the lookup count.
             let timeouts = Timeouts { attempts: 1, ..Timeouts::default() };
             let settings = RegistrySettings { timeouts, ..RegistrySettings::default() };
             Ok(PullOptions { settings, ..PullOptions::default() })
@@ -133,12 +133,12 @@ impl World {
         }
     }
 
-    /// How many tasks could not have their image, as it is told.
+    /// The value of the image pull failure metric.
     fn failures(&self) -> String {
-        let (mut registry, mut told) = (Registry::default(), String::new());
-        self.executor.machine.pulls.metrics().register(&mut registry);
-        encode(&mut told, &registry).unwrap();
-        let line = told.lines().find_map(|line| line.strip_prefix("skep_image_pull_failures_total "));
+        let (mut registry, mut exposition) = (Registry::default(), String::new());
+        self.executor.state.pulls.metrics().register(&mut registry);
+        encode(&mut exposition, &registry).unwrap();
+        let line = exposition.lines().find_map(|line| line.strip_prefix("skep_image_pull_failures_total "));
         line.unwrap().to_owned()
     }
 
@@ -153,29 +153,29 @@ impl World {
 }
 
 #[tokio::test]
-async fn ten_tasks_ask_once() {
+async fn concurrent_tasks_share_single_manifest_request() {
     let world = World::new().await;
     let outcomes = world.prepare_all(1..11, "app:1").await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert_eq!(world.image.asked(), 1);
+    assert_eq!(world.image.manifest_request_count(), 1);
 }
 
 #[tokio::test]
-async fn what_is_here_starts_after_one_failed_look_up() {
+async fn tasks_use_local_image_after_single_failed_registry_lookup() {
     let world = World::new().await;
     world.prepare(1, "app:1").await.unwrap();
     world.image.set_down(true);
-    let before = world.image.asked();
+    let before = world.image.manifest_request_count();
     let outcomes = world.prepare_all(2..12, "app:1").await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert_eq!(world.image.asked() - before, 1, "one look-up for all of them");
+    assert_eq!(world.image.manifest_request_count() - before, 1, "one look-up for all of them");
     world.prepare(12, "app:1").await.unwrap();
-    assert_eq!(world.image.asked() - before, 1, "its failure is remembered");
+    assert_eq!(world.image.manifest_request_count() - before, 1, "its failure is remembered");
     assert_eq!(world.failures(), "0", "all of them have their image");
 }
 
 #[tokio::test]
-async fn a_registry_that_is_away_is_waited_for() {
+async fn task_pull_from_unavailable_registry_is_retryable() {
     let world = World::new().await;
     world.image.set_down(true);
     let outcomes = world.prepare_all(1..4, "app:1").await;
@@ -184,11 +184,11 @@ async fn a_registry_that_is_away_is_waited_for() {
         assert!(error.is_retryable(), "{error}");
         assert!(error.to_string().contains(&world.registry), "it is said which registry does not answer: {error}");
     }
-    assert_eq!(world.image.asked(), 1);
+    assert_eq!(world.image.manifest_request_count(), 1);
 }
 
 #[tokio::test]
-async fn an_image_that_does_not_exist_is_not_waited_for() {
+async fn task_pull_of_missing_image_is_not_retryable() {
     let world = World::new().await;
     let error = world.prepare(1, "unknown/app:1").await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
@@ -196,13 +196,13 @@ async fn an_image_that_does_not_exist_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn other_nodes_get_what_an_image_consists_of_and_nothing_else() {
+async fn peers_are_served_only_blobs_of_requested_image() {
     let world = World::new().await;
     world.prepare(1, "app:1").await.unwrap();
-    let sharing = &world.executor.machine.pulls.sharing;
+    let sharing = &world.executor.state.pulls.sharing;
     let (image, other) = (Digest::of(&world.image.manifest), Digest::of(b"other"));
-    let told = sharing.images().await;
-    assert_eq!((told.images, told.tagged.len()), (vec![image.to_string()], 0), "its registry has it");
+    let reported = sharing.images().await;
+    assert_eq!((reported.images, reported.tagged.len()), (vec![image.to_string()], 0), "its registry has it");
     let read = async |image: &Digest, part: &Digest| {
         let pieces: Vec<_> = sharing.part(&image.to_string(), &part.to_string()).collect().await;
         pieces.into_iter().collect::<Result<Vec<_>, _>>().map(|pieces| pieces.concat())
@@ -218,7 +218,7 @@ async fn other_nodes_get_what_an_image_consists_of_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn no_container_appears_after_its_task_was_removed() {
+async fn preparing_removed_task_is_rejected() {
     let world = World::new().await;
     let task: Arc<Task> = Arc::new(world.task(1, "app:1"));
     let controller = world.executor.controller(&task);

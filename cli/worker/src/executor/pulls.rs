@@ -71,9 +71,9 @@ struct PullFailure {
 
 impl PullFailure {
     fn from_pull_error(error: &PullError) -> Self {
-        // What fails on this machine may work on another: the task is given back, so that the scheduler can move it.
-        let elsewhere = error.kind() == ErrorKind::Internal;
-        Self { reason: chain_of(error), retryable: error.is_retryable() && !elsewhere }
+        // A failure of this host may not occur on another: fail the task, so that the scheduler can move it.
+        let is_host_error = error.kind() == ErrorKind::Internal;
+        Self { reason: chain_of(error), retryable: error.is_retryable() && !is_host_error }
     }
 
     fn permanent(error: &(dyn std::error::Error + 'static)) -> Self {
@@ -123,7 +123,7 @@ impl PullMetrics {
 pub(super) struct Pulls {
     runtime: Runtime,
     registries: Arc<Registries>,
-    look_ups: Mutex<HashMap<PullKey, PullSlot>>,
+    slots: Mutex<HashMap<PullKey, PullSlot>>,
     pulled: PullMetrics,
     /// Whether a sync to disk is scheduled.
     settling: Arc<AtomicBool>,
@@ -139,8 +139,8 @@ impl Pulls {
         let (pulled, settling) = (PullMetrics::default(), Arc::default());
         let registries = Arc::new(registries);
         let collector = Arc::new(ImageCollector::new(runtime.clone(), sharing.clone(), Arc::clone(&registries)));
-        let pulls = Self { runtime, registries, look_ups: Mutex::default(), pulled, settling, sharing, collector };
-        // The last agent may have ended before it could.
+        let pulls = Self { runtime, registries, slots: Mutex::default(), pulled, settling, sharing, collector };
+        // The previous agent may have exited before syncing.
         pulls.schedule_disk_sync();
         pulls
     }
@@ -188,16 +188,16 @@ impl Pulls {
         {
             return Ok(());
         }
-        let asked = Instant::now();
-        let look_ups = self.get_or_create_pull_slot(image, registry_auth);
-        let mut last = look_ups.lock().await;
-        let outcome = match last.as_ref().and_then(|last| last.cached_outcome(asked)) {
+        let requested_at = Instant::now();
+        let slot = self.get_or_create_pull_slot(image, registry_auth);
+        let mut last = slot.lock().await;
+        let outcome = match last.as_ref().and_then(|last| last.cached_outcome(requested_at)) {
             Some(outcome) => outcome,
             None => {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let span = tracing::info_span!(target: TRACED, "pull", image, error = Empty);
                 let outcome = traced(span, self.pull_from_peers_or_registry(&reference, registry_auth)).await;
-                self.pulled.took.observe(begun.elapsed().as_secs_f64());
+                self.pulled.took.observe(started.elapsed().as_secs_f64());
                 *last = Some(PullAttempt { ended: Instant::now(), outcome: outcome.clone() });
                 outcome
             }
@@ -228,7 +228,7 @@ impl Pulls {
     async fn is_image_local_by_tag(&self, reference: &Reference) -> Result<bool, ExecutorError> {
         let (images, reference) = (self.runtime.images().clone(), reference.clone());
         run_on_blocking_pool(move || {
-            // One that cannot be handed on has no digest.
+            // An image that cannot be served to peers has no digest.
             let pinned = pin_tag_to_digest(&images, &reference).ok().flatten();
             Ok(pinned.as_ref().and_then(Reference::digest) == reference.digest())
         })
@@ -236,14 +236,14 @@ impl Pulls {
     }
 
     fn get_or_create_pull_slot(&self, image: &str, registry_auth: &str) -> PullSlot {
-        let mut look_ups = self.look_ups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop entries that have no waiters and no cached failure.
-        look_ups.retain(|_, known| {
-            Arc::strong_count(known) > 1
-                || known.try_lock().map_or(true, |last| last.as_ref().is_some_and(PullAttempt::is_cached_failure))
+        slots.retain(|_, slot| {
+            Arc::strong_count(slot) > 1
+                || slot.try_lock().map_or(true, |last| last.as_ref().is_some_and(PullAttempt::is_cached_failure))
         });
         let key = PullKey { image: image.to_owned(), registry_auth: registry_auth.to_owned() };
-        Arc::clone(look_ups.entry(key).or_default())
+        Arc::clone(slots.entry(key).or_default())
     }
 
     async fn pull_from_peers_or_registry(&self, reference: &Reference, registry_auth: &str) -> Result<(), PullFailure> {
@@ -252,20 +252,21 @@ impl Pulls {
             let credentials = Credentials::from_registry_auth_header(registry_auth);
             options.credentials = credentials.map_err(|error| PullFailure::permanent(&error))?;
         }
-        // A tag may mean another image at the registry by now: only a digest is asked for elsewhere.
+        // The registry may have moved a tag to another image, so peers are queried only by digest.
         let Some(digest) = reference.digest() else {
             return self.pull_with_options(reference, &options, &NoProgress).await;
         };
-        let coming = self.sharing.register_pull(digest);
+        let active_pull = self.sharing.register_pull(digest);
         let mut unreachable;
-        (options.neighbours, unreachable) = self.sharing.find_peers_with_image(digest, &coming, Effort::Quick).await;
-        let mut pulled = self.pull_with_options(reference, &options, &*coming).await;
+        (options.neighbours, unreachable) =
+            self.sharing.find_peers_with_image(digest, &active_pull, Effort::Quick).await;
+        let mut pulled = self.pull_with_options(reference, &options, &*active_pull).await;
         if pulled.is_err() && !unreachable.is_empty() {
             // A node that was skipped may have the only copy.
             (options.neighbours, unreachable) =
-                self.sharing.find_peers_with_image(digest, &coming, Effort::LastResort).await;
+                self.sharing.find_peers_with_image(digest, &active_pull, Effort::LastResort).await;
             if !options.neighbours.is_empty() {
-                pulled = self.pull_with_options(reference, &options, &*coming).await;
+                pulled = self.pull_with_options(reference, &options, &*active_pull).await;
             }
         }
         pulled.map_err(|refusal| match unreachable.is_empty() {
@@ -319,10 +320,10 @@ fn is_disk_full(error: &PullError) -> bool {
 }
 
 impl PullAttempt {
-    /// The outcome for a request made at `asked`. A success applies only to requests made before it ended, since the
+    /// The outcome for a request made at `requested_at`. A success applies only to requests made before it ended, since the
     /// tag may have moved; a failure applies while it is cached.
-    fn cached_outcome(&self, asked: Instant) -> Option<Result<(), PullFailure>> {
-        (asked <= self.ended || self.is_cached_failure()).then(|| self.outcome.clone())
+    fn cached_outcome(&self, requested_at: Instant) -> Option<Result<(), PullFailure>> {
+        (requested_at <= self.ended || self.is_cached_failure()).then(|| self.outcome.clone())
     }
 
     fn is_cached_failure(&self) -> bool {
@@ -337,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_image_and_a_full_disk_are_given_up_and_a_silent_registry_is_not() {
+    fn pull_retries_unresponsive_registry_but_not_bad_image_or_full_disk() {
         let digest = Digest::of(b"");
         let full = UnpackError::DiskFull { entry: "file".into(), available: 0 };
         let malformed = UnpackError::Malformed { reason: "it ends early".into() };

@@ -26,38 +26,40 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens a tunnel into a task's container.
 pub(super) async fn open_container_tunnel(
-    machine: &Arc<ExecutorState>,
+    executor: &Arc<ExecutorState>,
     task: &Arc<Task>,
     end: &TunnelEnd,
 ) -> Result<OpenedTunnel, TunnelOpenError> {
-    let (machine, task, end) = (Arc::clone(machine), Arc::clone(task), end.clone());
+    let (executor, task, end) = (Arc::clone(executor), Arc::clone(task), end.clone());
     let opened = run_on_blocking_pool(move || {
-        let Some(id) = machine.find_task_container(&task)? else {
+        let Some(id) = executor.find_task_container(&task)? else {
             return Ok(Err(tunnel_open_error("the task has no container", 1)));
         };
         Ok(match end {
-            TunnelEnd::Program(program) => exec_in_container(&machine, &id, program),
+            TunnelEnd::Program(program) => exec_in_container(&executor, &id, program),
             TunnelEnd::Attach { stdin } => {
                 let attach = Attach { stdin, stdout: true, stderr: true };
-                machine
+                executor
                     .runtime
                     .attach(&id, attach)
                     .map(TunnelTarget::session)
                     .map_err(|error| from_runtime_error(&error))
             }
-            TunnelEnd::Port(port) => connect_to_container_port(&machine, &id, port),
+            TunnelEnd::Port(port) => connect_to_container_port(&executor, &id, port),
             TunnelEnd::CopyOut { path, follow_link } => {
-                spawn_copy_thread(move |mut socket| machine.runtime.copy_out(&id, &path, follow_link, &mut socket))
+                spawn_copy_thread(move |mut socket| executor.runtime.copy_out(&id, &path, follow_link, &mut socket))
             }
             TunnelEnd::CopyIn { path, within } => spawn_copy_thread(move |mut socket| {
                 let placement = if within { Placement::Within } else { Placement::Onto };
-                machine.runtime.copy_in(&id, &path, placement, Owner::OfArchive, &mut socket)
+                executor.runtime.copy_in(&id, &path, placement, Owner::OfArchive, &mut socket)
             }),
             TunnelEnd::Examination { .. } => Err(tunnel_open_error("diagnostics apply to a node, not to a task", 1)),
         })
     });
-    let way = opened.await.map_err(|error| tunnel_open_error(&error.to_string(), 1))??;
-    way.into_opened().map_err(|error| tunnel_open_error(&format!("cannot watch the container's streams: {error}"), 1))
+    let target = opened.await.map_err(|error| tunnel_open_error(&error.to_string(), 1))??;
+    target
+        .into_opened()
+        .map_err(|error| tunnel_open_error(&format!("cannot watch the container's streams: {error}"), 1))
 }
 
 /// The opened tunnel target, before it is registered with the async runtime.
@@ -110,18 +112,18 @@ impl TunnelTarget {
 /// The result of a file copy on a blocking thread.
 type CopyResult = oneshot::Receiver<skep_runtime::Result<()>>;
 
-/// Copies on a thread of its own, at the other end of a socket.
+/// Runs a copy on a dedicated thread, connected through a socket pair.
 fn spawn_copy_thread(
     work: impl FnOnce(StdUnixStream) -> skep_runtime::Result<()> + Send + 'static,
 ) -> Result<TunnelTarget, TunnelOpenError> {
     let failed = |error: io::Error| tunnel_open_error(&format!("socketpair: {error}"), 1);
-    let (near, far) = StdUnixStream::pair().map_err(failed)?;
-    near.set_nonblocking(true).map_err(failed)?;
+    let (tunnel_socket, thread_socket) = StdUnixStream::pair().map_err(failed)?;
+    tunnel_socket.set_nonblocking(true).map_err(failed)?;
     let (done, copied) = oneshot::channel();
-    // Without its socket's other end, it comes to an end by itself.
-    let begun = std::thread::Builder::new().name("copying".to_owned()).spawn(move || done.send(work(far)));
-    begun.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
-    Ok(TunnelTarget::Copy(near, copied))
+    // The thread exits once the other end of its socket is closed.
+    let spawned = std::thread::Builder::new().name("copying".to_owned()).spawn(move || done.send(work(thread_socket)));
+    spawned.map_err(|error| tunnel_open_error(&format!("cannot start a thread: {error}"), 1))?;
+    Ok(TunnelTarget::Copy(tunnel_socket, copied))
 }
 
 /// An archive stream. If the copy failed, it ends with that error.
@@ -162,7 +164,7 @@ impl AsyncWrite for CopyStream {
     }
 }
 
-/// The program at the other end of a session.
+/// The process at the other end of a session.
 struct SessionProcess(Peer);
 
 #[async_trait]
@@ -176,7 +178,7 @@ impl Attended for SessionProcess {
 }
 
 fn exec_in_container(
-    machine: &ExecutorState,
+    executor: &ExecutorState,
     id: &str,
     program: TunnelProgram,
 ) -> Result<TunnelTarget, TunnelOpenError> {
@@ -193,19 +195,19 @@ fn exec_in_container(
         id: None,
     };
     match program.detached {
-        true => machine.runtime.exec_detached(id, &options).map(|()| TunnelTarget::Nothing),
-        false => machine.runtime.exec(id, &options).map(TunnelTarget::session),
+        true => executor.runtime.exec_detached(id, &options).map(|()| TunnelTarget::Nothing),
+        false => executor.runtime.exec(id, &options).map(TunnelTarget::session),
     }
     .map_err(|error| from_runtime_error(&error))
 }
 
 /// Connects to a port inside the container: at the address that HTTP proxies use, and then on the loopback interface. The
 /// leader's route probe reads the warning and the error.
-fn connect_to_container_port(machine: &ExecutorState, id: &str, port: u16) -> Result<TunnelTarget, TunnelOpenError> {
+fn connect_to_container_port(executor: &ExecutorState, id: &str, port: u16) -> Result<TunnelTarget, TunnelOpenError> {
     let ContainerDetails { state, sandbox, .. } =
-        machine.runtime.details(id).map_err(|error| from_runtime_error(&error))?;
+        executor.runtime.details(id).map_err(|error| from_runtime_error(&error))?;
     let route_target = sandbox.and_then(|sandbox| {
-        let is_ingress = |network: &str| machine.assigned_network(network).is_some_and(|known| known.ingress);
+        let is_ingress = |network: &str| executor.assigned_network(network).is_some_and(|assigned| assigned.ingress);
         Some(sandbox.route_target(sandbox.endpoints.iter().find(|endpoint| is_ingress(endpoint.network.as_str()))?))
     });
     let init = state

@@ -84,9 +84,9 @@ impl AgentBinary {
     }
 
     /// If an upgrade has started this agent, calls off the rollback once the node works.
-    pub fn confirm_upgrade(self: Arc<Self>, vitals: Vitals) -> BoxFuture<'static, ()> {
+    pub fn confirm_upgrade(self: Arc<Self>, health: Vitals) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.trials.clone().end_when_ready(vitals).await;
+            self.trials.clone().end_when_ready(health).await;
         })
     }
 
@@ -155,7 +155,7 @@ impl Upgrader for AgentBinary {
         if binaries::is_packaged(&path) {
             return Err(ExecutorError::Fatal(format!("a package owns {}: upgrade it with apt or dnf", path.display())));
         }
-        let staged = StagedFile::beside(&path, ".skep.upgrade").map_err(to_executor_error)?;
+        let staged = StagedFile::sibling_of(&path, ".skep.upgrade").map_err(to_executor_error)?;
         let received = receive_binary_file(&staged.0, content).await;
         let actual = received.map_err(Error::file("write", &staged.0)).map_err(to_executor_error)?;
         if actual != sha256 {

@@ -34,7 +34,7 @@ struct Shared {
     waiting: Mutex<HashMap<i32, Weak<Notify>>>,
 }
 
-/// One directory, watched for as long as this lives.
+/// A watch on one directory, removed on drop.
 pub(super) struct DirectoryWatch {
     shared: Arc<Shared>,
     descriptor: i32,
@@ -87,13 +87,13 @@ impl Drop for DirectoryWatch {
 pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
     let process = match pidfd_open(Pid::from_raw(pid).ok_or(Errno::INVAL)?, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(()),
-        // It is waited for as a pipe is.
+        // A pidfd is polled for readability like a pipe.
         process => Receiver::from_owned_fd_unchecked(process?)?,
     };
     process.readable().await
 }
 
-/// Reads events for as long as the watcher lives, on a thread of its own.
+/// Reads events on a dedicated thread until the watcher is dropped.
 fn spawn_event_reader(shared: &Arc<Shared>) -> io::Result<()> {
     let inotify = shared.inotify.try_clone()?;
     let shared = Arc::downgrade(shared);
@@ -127,7 +127,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn a_replaced_file_wakes_who_waits() {
+    async fn directory_watch_wakes_when_file_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let watcher = Watcher::new().unwrap();
         let watched = watcher.watch_directory(directory.path()).unwrap();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_a_process_wakes_who_waits() {
+    async fn wait_for_exit_returns_when_process_dies() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         let mut waiting = std::pin::pin!(wait_for_exit(pid));

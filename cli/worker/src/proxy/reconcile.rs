@@ -35,7 +35,7 @@ pub(super) struct Processes {
     /// Held here too, so that clients wait while no process accepts.
     listeners: Vec<TcpListener>,
     has_adopted: bool,
-    wanted_ports: Option<Ports>,
+    desired_ports: Option<Ports>,
     pub(super) backoff: Backoff,
     /// Why the wanted process is not running.
     error: Option<String>,
@@ -63,7 +63,7 @@ impl Processes {
             running: Vec::new(),
             listeners: Vec::new(),
             has_adopted: false,
-            wanted_ports: None,
+            desired_ports: None,
             backoff: Backoff::default(),
             error: None,
         }
@@ -81,7 +81,7 @@ impl Processes {
             return;
         }
         let ports = configuration.and_then(Configuration::ports);
-        if std::mem::replace(&mut self.wanted_ports, ports) != ports {
+        if std::mem::replace(&mut self.desired_ports, ports) != ports {
             (self.backoff, self.error) = (Backoff::default(), None);
         }
         if self.is_idle() {
@@ -97,12 +97,14 @@ impl Processes {
             self.listeners.clear();
         }
         // A process in a removed namespace reaches no task, and keeps the ingress network's VXLAN ID in use.
-        self.stop_where(|process| is_off || process.namespace.is_some_and(|own| Some(own) != namespace));
+        self.stop_where(|process| {
+            is_off || process.namespace.is_some_and(|process_netns| Some(process_netns) != namespace)
+        });
     }
 
     /// Whether no process runs or should run.
     pub(super) fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.wanted_ports.is_none()
+        self.running.is_empty() && self.desired_ports.is_none()
     }
 
     pub(super) fn kill_all(&mut self) -> io::Result<()> {
@@ -164,8 +166,8 @@ impl Processes {
             (self.backoff, self.error) = (Backoff::default(), Some(message.to_owned()));
             return;
         }
-        let wanted = (file_id(OWN_BINARY), namespace, ports);
-        let is_current = |it: &&Process| !it.status.retired && (it.binary, it.namespace, it.status.ports) == wanted;
+        let desired = (file_id(OWN_BINARY), namespace, ports);
+        let is_current = |it: &&Process| !it.status.retired && (it.binary, it.namespace, it.status.ports) == desired;
         let current = match self.running.iter().find(is_current) {
             Some(process) => process.id.pid,
             None if self.backoff.retry_at.is_some_and(|at| Instant::now() < at) => return,
@@ -249,7 +251,7 @@ impl Processes {
                 if process.known_since.elapsed() > STABLE_AFTER {
                     self.backoff = Backoff::default();
                 }
-                if self.wanted_ports.is_some() {
+                if self.desired_ports.is_some() {
                     self.backoff.record_failure();
                     self.error = Some(message);
                 }

@@ -90,7 +90,7 @@ impl Supervisor {
         killed
     }
 
-    /// What is wrong with the proxy, or empty.
+    /// The proxy's current error; empty if there is none.
     pub(crate) fn error(&self) -> String {
         lock(&self.report).as_ref().map(|report| report.error.clone()).unwrap_or_default()
     }
@@ -137,10 +137,10 @@ impl Supervisor {
             resolved.into_iter().for_each(|server| configuration.put(server));
         }
         // The ports are bound long before the proxy has started, and must not be taken for another process's meanwhile.
-        let wanted = configuration.as_ref().and_then(Configuration::ports);
-        let wanted = || wanted.into_iter().flat_map(|ports| [ports.http, ports.https]);
+        let desired_ports = configuration.as_ref().and_then(Configuration::ports);
+        let desired_ports = || desired_ports.into_iter().flat_map(|ports| [ports.http, ports.https]);
         if let Some(report) = lock(&self.report).as_mut() {
-            report.ports.extend(wanted());
+            report.ports.extend(desired_ports());
         }
         processes.reconcile(configuration.as_ref());
 
@@ -155,7 +155,7 @@ impl Supervisor {
             processes.running.iter_mut().for_each(|process| process.notify_on_exit(monitor));
         }
         let errors: Vec<&str> = processes.errors().chain(external.errors()).map(String::as_str).collect();
-        let ports = processes.listening_ports().chain(wanted()).collect();
+        let ports = processes.listening_ports().chain(desired_ports()).collect();
         self.publish(&Report { ports, error: printable(&errors.join("; ")) });
     }
 

@@ -97,8 +97,8 @@ pub(crate) fn install(
             identity::update_staged(&staging, |new| new.generation = new.generation.max(floor))?;
         }
     }
-    let kept = names.iter().zip(operation.install_all(names, replace)?);
-    Ok(kept
-        .filter_map(|(name, kept)| Some(format!("the previous files of {name} are kept as volume {}", kept?)))
+    let retained = names.iter().zip(operation.install_all(names, replace)?);
+    Ok(retained
+        .filter_map(|(name, retained)| Some(format!("the previous files of {name} are kept as volume {}", retained?)))
         .collect())
 }

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tunnel_is_dead_from_its_third_silent_round_until_it_answers_or_its_node_is_gone() {
+    fn tunnel_is_dead_after_three_missed_pings_until_reply_or_node_removal() {
         let mut tracker = TunnelTracker::default();
         assert!(tracker.report().tunnels_incomplete);
         let states = [Silent, Working, Silent, Silent, Silent, Working, Silent, Silent, Silent];

@@ -23,7 +23,7 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct StagedFile(pub PathBuf);
 
 impl StagedFile {
-    pub(super) fn beside(binary: &Path, name: &str) -> Result<Self> {
+    pub(super) fn sibling_of(binary: &Path, name: &str) -> Result<Self> {
         let path = binary.with_file_name(name);
         files::remove_file(&path)?;
         Ok(Self(path))
@@ -75,7 +75,7 @@ pub(super) fn refresh_installation(binary: &Path, limit: Duration) -> Result<()>
 
 /// Replaces `target` with the running binary. If `candidate` is that file, a hard link does it without disk space.
 fn write_running(target: &Path, candidate: &Path) -> Result<()> {
-    let staged = StagedFile::beside(target, ".skep.copy")?;
+    let staged = StagedFile::sibling_of(target, ".skep.copy")?;
     if !is_running(candidate) || fs::hard_link(candidate, &staged.0).is_err() {
         copy_running(&staged.0).map_err(Error::file("copy the old binary to", target))?;
     }

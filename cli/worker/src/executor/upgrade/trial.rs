@@ -111,10 +111,10 @@ impl TrialStore {
     }
 
     /// The new agent's part: ends the trial once the node works.
-    pub(super) async fn end_when_ready(self, vitals: Vitals) {
+    pub(super) async fn end_when_ready(self, health: Vitals) {
         let (mut last_unready, mut logged) = (Instant::now(), String::new());
         while self.is_undecided() {
-            if let Some(reason) = vitals.unready_reason() {
+            if let Some(reason) = health.unready_reason() {
                 if reason != logged {
                     tracing::info!("the upgrade is not complete: {reason}");
                 }
