@@ -1,6 +1,6 @@
 //! Field names from Docker's API reference that the tests of several crates check.
 
-/// Of a request for a container, what is asked of the machine.
+/// The `HostConfig` fields of a container create request.
 pub const HOST_CONFIG: &str = "CpuShares Memory CgroupParent BlkioWeight BlkioWeightDevice BlkioDeviceReadBps \
                                       BlkioDeviceWriteBps BlkioDeviceReadIOps BlkioDeviceWriteIOps CpuPeriod CpuQuota \
                                       CpuRealtimePeriod CpuRealtimeRuntime CpusetCpus CpusetMems Devices \

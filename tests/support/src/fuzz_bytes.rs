@@ -11,34 +11,34 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::TestRunner;
 
-/// So many at least; more where PROPTEST_CASES says so.
+/// The minimum number of cases; PROPTEST_CASES can raise it.
 const CASES: u32 = 4096;
 
-/// Shows each of many spoiled messages to `target`, which panics at what must not be.
+/// Passes many corrupted messages to `target`, which panics on a violation.
 #[track_caller]
-pub fn each(sound: &[Vec<u8>], target: impl Fn(&[u8])) {
-    let asked = ProptestConfig::with_source_file(Location::caller().file());
-    let mut runner = TestRunner::new(ProptestConfig { cases: asked.cases.max(CASES), ..asked });
-    let shown = runner.run(&spoiled(sound.to_vec()), |message| {
+pub fn each(valid: &[Vec<u8>], target: impl Fn(&[u8])) {
+    let config = ProptestConfig::with_source_file(Location::caller().file());
+    let mut runner = TestRunner::new(ProptestConfig { cases: config.cases.max(CASES), ..config });
+    let result = runner.run(&spoiled(valid.to_vec()), |message| {
         target(&message);
         Ok(())
     });
-    if let Err(failure) = shown {
+    if let Err(failure) = result {
         panic!("{failure}");
     }
 }
 
-fn spoiled(sound: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
+fn spoiled(valid: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let damage = (0_u8..4, any::<Index>(), proptest::collection::vec(any::<u8>(), 1..5));
-    (select(sound), proptest::collection::vec(damage, 0..8)).prop_map(|(mut message, damages)| {
-        for (kind, place, octets) in damages {
-            let begin = place.index(message.len() + 1);
-            let end = message.len().min(begin + octets.len());
+    (select(valid), proptest::collection::vec(damage, 0..8)).prop_map(|(mut message, damages)| {
+        for (kind, position, octets) in damages {
+            let start = position.index(message.len() + 1);
+            let end = message.len().min(start + octets.len());
             match kind {
-                0 => drop(message.splice(begin..end, octets)),
-                1 => drop(message.splice(begin..begin, octets)),
-                2 => drop(message.drain(begin..end)),
-                _ => message.truncate(begin),
+                0 => drop(message.splice(start..end, octets)),
+                1 => drop(message.splice(start..start, octets)),
+                2 => drop(message.drain(start..end)),
+                _ => message.truncate(start),
             }
         }
         message

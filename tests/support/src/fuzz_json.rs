@@ -11,20 +11,20 @@ use proptest::sample::{Index, select};
 use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 
-/// Shows each of many spoiled values to `target`, which panics at what must not be.
+/// Passes many corrupted values to `target`, which panics on a violation.
 #[track_caller]
-pub fn each(sound: &Value, target: impl Fn(Value)) {
+pub fn each(valid: &Value, target: impl Fn(Value)) {
     let mut runner = TestRunner::new(ProptestConfig::with_source_file(Location::caller().file()));
-    let shown = runner.run(&spoiled(sound.clone()), |value| {
+    let result = runner.run(&spoiled(valid.clone()), |value| {
         target(value);
         Ok(())
     });
-    if let Err(failure) = shown {
+    if let Err(failure) = result {
         panic!("{failure}");
     }
 }
 
-/// Words that mean something somewhere, or have meant something to somebody.
+/// Strings that have, or once had, a special meaning somewhere.
 const WORDS: &[&str] = &[
     "",
     "\0",
@@ -72,7 +72,7 @@ const WORDS: &[&str] = &[
     "rw,exec,mode=99999999",
 ];
 
-/// A value that is wrong in most places.
+/// A value that is invalid for most fields.
 fn strange() -> impl Strategy<Value = Value> {
     let numbers = vec![
         json!(0),
@@ -96,7 +96,7 @@ fn strange() -> impl Strategy<Value = Value> {
     ]
 }
 
-/// How many values a value is made of, itself included.
+/// The number of nodes in a JSON value, including the root.
 fn count(value: &Value) -> usize {
     let parts: usize = match value {
         Value::Array(items) => items.iter().map(count).sum(),
@@ -106,9 +106,9 @@ fn count(value: &Value) -> usize {
     1 + parts
 }
 
-/// One of them.
-fn part(value: &mut Value, place: usize) -> &mut Value {
-    if place == 0 {
+/// The node of `value` at `index`.
+fn part(value: &mut Value, index: usize) -> &mut Value {
+    if index == 0 {
         return value;
     }
     let parts: Vec<&mut Value> = match value {
@@ -119,21 +119,21 @@ fn part(value: &mut Value, place: usize) -> &mut Value {
     let mut before = 1;
     for found in parts {
         let size = count(found);
-        if place < before + size {
-            return part(found, place - before);
+        if index < before + size {
+            return part(found, index - before);
         }
         before += size;
     }
-    panic!("there is no part {place}")
+    panic!("there is no part {index}")
 }
 
-fn spoiled(sound: Value) -> impl Strategy<Value = Value> {
+fn spoiled(valid: Value) -> impl Strategy<Value = Value> {
     let damage = (any::<Index>(), any::<bool>(), select(WORDS), strange());
     proptest::collection::vec(damage, 1..4).prop_map(move |damages| {
-        let mut body = sound.clone();
-        for (place, is_more, name, value) in damages {
-            let place = place.index(count(&body));
-            match part(&mut body, place) {
+        let mut body = valid.clone();
+        for (position, is_more, name, value) in damages {
+            let position = position.index(count(&body));
+            match part(&mut body, position) {
                 Value::Object(fields) if is_more => _ = fields.insert(name.to_owned(), value),
                 Value::Array(items) if is_more => items.push(value),
                 found => *found = value,
