@@ -27,11 +27,11 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + 
 /// The errors of `work`.
 pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     // The semaphore is never closed. The permit is held until the work is done, even if the future is dropped.
-    let place = READ_PERMITS.acquire().await.ok();
+    let permit = READ_PERMITS.acquire().await.ok();
     run_blocking(move || {
-        let seen = work();
-        drop(place);
-        seen
+        let result = work();
+        drop(permit);
+        result
     })
     .await
 }
@@ -48,28 +48,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn few_look_at_the_same_time() {
+    async fn concurrent_blocking_reads_are_limited() {
         let all = Arc::new(Barrier::new(MAX_CONCURRENT_READS + 1));
-        let meet = || {
+        let barrier_wait = || {
             let all = Arc::clone(&all);
             move || {
                 all.wait();
                 Ok(())
             }
         };
-        let looks = (0..MAX_CONCURRENT_READS).map(|_| {
-            let (begun, ended) = (meet(), meet());
-            blocking_read(move || begun().and_then(|()| ended()))
+        let reads = (0..MAX_CONCURRENT_READS).map(|_| {
+            let (started, ended) = (barrier_wait(), barrier_wait());
+            blocking_read(move || started().and_then(|()| ended()))
         });
         let another = async {
-            run_blocking(meet()).await.unwrap();
+            run_blocking(barrier_wait()).await.unwrap();
             assert_eq!(READ_PERMITS.available_permits(), 0);
-            let mut look = pin!(blocking_read(|| Ok(())));
-            assert!(look.as_mut().now_or_never().is_none());
-            run_blocking(meet()).await.unwrap();
-            look.await
+            let mut queued_read = pin!(blocking_read(|| Ok(())));
+            assert!(queued_read.as_mut().now_or_never().is_none());
+            run_blocking(barrier_wait()).await.unwrap();
+            queued_read.await
         };
-        let (looked, another) = tokio::join!(join_all(looks), another);
-        assert!(looked.iter().all(Result::is_ok) && another.is_ok());
+        let (results, another) = tokio::join!(join_all(reads), another);
+        assert!(results.iter().all(Result::is_ok) && another.is_ok());
     }
 }

@@ -74,7 +74,7 @@ pub enum Error {
     /// A resource limit is invalid.
     #[error(transparent)]
     Limit(#[from] LimitError),
-    /// A file of the engine's own could not be used.
+    /// An operation on one of the engine's files failed.
     #[error("cannot {action} {path}")]
     File {
         /// The attempted action.
@@ -150,7 +150,7 @@ impl Error {
         move |source| Self::File { action, path, source }
     }
 
-    /// The kind of failure: what to branch on.
+    /// The error kind, for callers to match on.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Failed { kind, .. } => *kind,

@@ -14,7 +14,7 @@ use crate::streams::AsyncSession;
 pub fn exec_lifecycle_hooks<'a>(
     runtime: &'a Runtime,
     container: &'a str,
-    when: &'a str,
+    phase: &'a str,
     hooks: Vec<ExecOptions>,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
@@ -26,7 +26,7 @@ pub fn exec_lifecycle_hooks<'a>(
                 if let Output::Ended(code) = output
                     && code != 0
                 {
-                    return Err(Error::conflict(format!("{when} hook {command:?} exited ({code})")));
+                    return Err(Error::conflict(format!("{phase} hook {command:?} exited ({code})")));
                 }
             }
         }

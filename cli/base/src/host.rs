@@ -2,7 +2,7 @@
 
 use skep_net::{Backend, Net};
 
-/// Bytes of memory that this machine has; 0 where that cannot be read.
+/// The host's total memory in bytes, or 0 if it cannot be read.
 pub fn memory_bytes() -> u64 {
     skep_common::procfs::memory_total_bytes()
 }

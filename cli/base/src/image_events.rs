@@ -20,7 +20,7 @@ pub fn pull_and_log_event<'a>(
     Box::pin(async move {
         let pulled = skep_image::pull(runtime.images(), reference, options, progress).await?;
         let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled.id);
-        let told = run_blocking(move || {
+        let logged = run_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().record_image_event(
                 "pull",
@@ -34,8 +34,8 @@ pub fn pull_and_log_event<'a>(
             }
             Ok(())
         });
-        // It may be removed again by now.
-        told.await.ok();
+        // The image may have been removed meanwhile.
+        logged.await.ok();
         Ok(pulled)
     })
 }
@@ -45,7 +45,7 @@ pub fn log_removal_events(runtime: &Runtime, known: &[Image], removed: &[Removed
     for removed in removed {
         let (action, image) = match removed {
             Removed::Untagged(name) => ("untag", known.iter().find(|image| has_reference(image, name))),
-            // Layers go, too, of which there are no events.
+            // Layers are deleted too, but produce no events.
             Removed::Deleted(id) => ("delete", known.iter().find(|image| image.id.to_string() == *id)),
         };
         if let Some(image) = image {

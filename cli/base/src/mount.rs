@@ -49,25 +49,25 @@ impl FromStr for Kind {
     }
 }
 
-/// What `propagation` of a bind mount may be.
+/// The valid values of a bind mount's `propagation`.
 pub const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 
-/// One mount as the user asked for it.
+/// A mount as the user specified it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MountSpec {
-    /// What is mounted.
+    /// The mount type.
     pub kind: Kind,
     /// Host path, name of a volume or of an image; empty for an anonymous volume.
     pub source: String,
     /// Absolute path in the container.
     pub target: String,
-    /// The container may only read.
+    /// The mount is read-only.
     pub read_only: bool,
     /// `z` or `Z`: SELinux relabelling of the host files; empty for none.
     pub relabel: String,
     /// The propagation mode, such as `rprivate`; empty for Docker's default.
     pub propagation: String,
-    /// A missing host directory is made (always with `-v`).
+    /// Creates the host directory if it is missing, as `-v` always does.
     pub create_source: bool,
     /// Submounts of the source are not included.
     pub not_recursive: bool,
@@ -75,7 +75,7 @@ pub struct MountSpec {
     pub writable_below: bool,
     /// Submounts must be read-only, which is skep's default.
     pub read_only_below: bool,
-    /// Do not fill a new volume with what the image has there.
+    /// Do not copy the image's files at the target into a new volume.
     pub no_copy: bool,
     /// Labels of a new volume.
     pub volume_labels: BTreeMap<String, String>,
@@ -87,7 +87,7 @@ pub struct MountSpec {
     pub volume_subpath: String,
     /// The path in the image to mount instead of its root.
     pub image_subpath: String,
-    /// Size of a tmpfs, bytes.
+    /// The size of a tmpfs in bytes.
     pub tmpfs_size: Option<i64>,
     /// Mode of a tmpfs' root.
     pub tmpfs_mode: Option<u32>,
@@ -114,8 +114,8 @@ impl MountSpec {
 /// Docker's error message.
 pub fn validate_mount(mount: &MountSpec) -> Result<(), String> {
     let invalid = |reason: &str| Err(format!("invalid mount config for type \"{}\": {reason}", mount.kind.name()));
-    let requires = |how: &str, other: &str| {
-        Err(format!("option 'bind-recursive={how}' requires '{other}' to be specified in conjunction"))
+    let requires = |mode: &str, other: &str| {
+        Err(format!("option 'bind-recursive={mode}' requires '{other}' to be specified in conjunction"))
     };
     if !mount.target.starts_with('/') && !mount.target.starts_with("{{") {
         return invalid(&format!("invalid mount path: '{}' mount path must be absolute", mount.target));

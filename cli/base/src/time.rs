@@ -51,8 +51,8 @@ fn parse_unix_time(text: &str) -> Option<i128> {
     if !is_number(seconds.strip_prefix('-').unwrap_or(seconds)) || !is_number(fraction) {
         return None;
     }
-    let whole = Timestamp::from_second(seconds.parse().ok()?).ok()?;
-    Some(whole.as_nanosecond() + format!("{fraction:0<9.9}").parse::<i128>().ok()?)
+    let whole_seconds = Timestamp::from_second(seconds.parse().ok()?).ok()?;
+    Some(whole_seconds.as_nanosecond() + format!("{fraction:0<9.9}").parse::<i128>().ok()?)
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_moments() {
+    fn time_argument_accepts_duration_unix_time_and_date() {
         let now = Timestamp::from_second(1_000_000).unwrap();
         assert_eq!(parse_time_arg("10s", now).unwrap().as_second(), 999_990);
         assert_eq!(parse_time_arg("1700000000", now).unwrap().as_second(), 1_700_000_000);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_moments_as_dockers_json_has_them() {
+    fn timestamps_are_formatted_as_in_docker_json() {
         let time = Timestamp::from_second(1_700_000_000).unwrap();
         assert_eq!(rfc3339(Some(time)), "2023-11-14T22:13:20.000000000Z");
         assert_eq!(rfc3339(None), "0001-01-01T00:00:00Z");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn gos_zero_time_is_a_moment() {
+    fn time_argument_accepts_go_zero_time_and_negative_seconds() {
         let read = |text: &str| parse_time_arg(text, Timestamp::UNIX_EPOCH);
         assert_eq!(read("-62135596800.000000000").unwrap().to_string(), "0001-01-01T00:00:00Z");
         assert_eq!(read("-2.75").unwrap().as_millisecond(), -1_250);

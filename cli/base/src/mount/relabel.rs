@@ -37,7 +37,7 @@ pub fn from_container_labels(labels: &BTreeMap<String, String>, source: &str) ->
 /// Removes the labels that only the mounts selected by `is_removed` use.
 pub fn remove_labels(container: &mut ContainerSpec, is_removed: impl Fn(&Mount) -> bool) {
     let binds = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Bind);
-    let (removed, kept): (Vec<&Mount>, Vec<&Mount>) = binds.partition(|mount| is_removed(mount));
+    let (removed, remaining): (Vec<&Mount>, Vec<&Mount>) = binds.partition(|mount| is_removed(mount));
     let uses = |mounts: &[&Mount], key: &str| mounts.iter().any(|mount| label_key(&mount.source) == key);
-    container.labels.retain(|key, _| !uses(&removed, key) || uses(&kept, key));
+    container.labels.retain(|key, _| !uses(&removed, key) || uses(&remaining, key));
 }

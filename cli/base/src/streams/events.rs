@@ -1,4 +1,4 @@
-//! The machine's events as a stream.
+//! The host's events as a stream.
 
 use futures::Stream;
 use skep_runtime::{Event, EventReader};

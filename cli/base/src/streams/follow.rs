@@ -19,7 +19,7 @@ pub(super) fn stream_reader_entries<R: Follow<Entry: Send> + Send + 'static>(
     reader: R,
 ) -> impl Stream<Item = Result<R::Entry>> + Send + use<R> {
     let changes = reader.changes().and_then(|fd| fd.try_clone_to_owned().ok());
-    // An inotify(7) instance is read as a pipe is.
+    // An inotify(7) instance can be read like a pipe.
     let changes = changes.and_then(|fd| Receiver::from_owned_fd_unchecked(fd).ok());
     let follower = Follower { reader: Some(Box::new(reader)), changes, ready: VecDeque::new() };
     stream::try_unfold(follower, async |mut follower| Ok(follower.next_entry().await?.map(|entry| (entry, follower))))
@@ -45,13 +45,13 @@ impl<R: Follow<Entry: Send> + Send + 'static> Follower<R> {
                 Ok((reader, ready, ended))
             })
             .await?;
-            let patience = reader.patience();
+            let max_wait = reader.patience();
             self.ready = ready;
             if !ended {
                 self.reader = Some(reader);
             }
             if self.ready.is_empty() && !ended {
-                tokio::time::timeout(patience, wait_for_change(self.changes.as_ref())).await.ok();
+                tokio::time::timeout(max_wait, wait_for_change(self.changes.as_ref())).await.ok();
             }
         }
     }

@@ -29,7 +29,7 @@ mod tests {
     use crate::streams::fixture::Container;
     use crate::streams::follow::BATCH;
 
-    fn say(path: &Path, line: &str) {
+    fn append_line(path: &Path, line: &str) {
         let mut file = File::options().create(true).append(true).open(path).unwrap();
         let entry = json!({"log": format!("{line}\n"), "stream": "stdout", "time": "2026-01-01T00:00:00Z"});
         file.write_all(format!("{entry}\n").as_bytes()).unwrap();
@@ -44,10 +44,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_of_a_long_log_is_read_and_then_it_ends() {
+    async fn log_stream_yields_all_batches_then_ends() {
         let container = Container::running();
         let lines: Vec<String> = (0..BATCH * 2 + 7).map(|number| number.to_string()).collect();
-        lines.iter().for_each(|line| say(&container.log(), line));
+        lines.iter().for_each(|line| append_line(&container.log(), line));
         let entries = logs(container.runtime.logs(&container.id, LogOptions::default()).unwrap());
         let entries: Vec<LogEntry> = entries.try_collect().await.unwrap();
         let read: Vec<&str> =
@@ -56,48 +56,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_goes_on_in_a_new_file_and_ends_with_the_container() {
+    async fn log_follow_survives_rotation_and_ends_with_container() {
         let container = Container::running();
         let (path, rotated) = (container.log(), container.log().with_extension("log.1"));
-        say(&path, "one");
+        append_line(&path, "one");
         let mut entries = pin!(followed(&container));
         assert_eq!(text(entries.next().await), "one\n");
         assert!(timeout(Duration::from_millis(50), entries.next()).await.is_err(), "there is no more, and no end");
-        say(&path, "two");
+        append_line(&path, "two");
         assert_eq!(text(entries.next().await), "two\n");
-        say(&path, "three");
+        append_line(&path, "three");
         fs::rename(&path, &rotated).unwrap();
-        say(&path, "four");
+        append_line(&path, "four");
         assert_eq!(text(entries.next().await), "three\n");
         assert_eq!(text(entries.next().await), "four\n");
-        say(&path, "five");
+        append_line(&path, "five");
         assert_eq!(text(entries.next().await), "five\n");
-        // Somebody empties it.
+        // Truncate the log externally.
         File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
         assert!(timeout(Duration::from_millis(50), entries.next()).await.is_err());
-        say(&path, "six");
+        append_line(&path, "six");
         assert_eq!(text(entries.next().await), "six\n");
-        // More than one file comes between two looks.
+        // The log rotates more than once between two polls.
         let older = container.log().with_extension("log.2");
         for (from, to) in [(&rotated, &older), (&path, &rotated)] {
             fs::rename(from, to).unwrap();
         }
-        say(&path, "seven");
+        append_line(&path, "seven");
         for (from, to) in [(&rotated, &older), (&path, &rotated)] {
             fs::rename(from, to).unwrap();
         }
-        say(&path, "eight");
+        append_line(&path, "eight");
         for line in ["seven\n", "eight\n"] {
             assert_eq!(text(entries.next().await), line);
         }
-        say(&path, "nine");
+        append_line(&path, "nine");
         container.end(0);
         assert_eq!(text(entries.next().await), "nine\n");
         assert!(entries.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_follower_that_waits_is_small() {
+    async fn log_follow_stream_is_smaller_than_2_kib() {
         let container = Container::running();
         assert!(size_of_val(&followed(&container)) < 2048);
     }
@@ -109,19 +109,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_that_is_left_holds_nothing() {
+    async fn dropped_log_follower_closes_log_file() {
         let container = Container::running();
         let path = container.log();
-        say(&path, "one");
+        append_line(&path, "one");
         let mut entries = Box::pin(followed(&container));
         assert_eq!(text(entries.next().await), "one\n");
         assert!(timeout(Duration::from_millis(50), entries.next()).await.is_err());
         assert!(is_open(&path));
         drop(entries);
-        // A look that was under way when it was left comes to its end first.
-        let began = Instant::now();
+        // A read that was in progress at the drop finishes first.
+        let started = Instant::now();
         while is_open(&path) {
-            assert!(began.elapsed() < Duration::from_secs(10), "somebody still reads");
+            assert!(started.elapsed() < Duration::from_secs(10), "somebody still reads");
             tokio::task::yield_now().await;
         }
     }

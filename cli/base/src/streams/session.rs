@@ -10,13 +10,13 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::blocking::run_blocking;
 use crate::error::{Error, Result};
 
-/// Bytes of one read.
+/// Buffer size for one read.
 const READ_SIZE: usize = 16 << 10;
 /// Bytes of queued input above which senders wait.
 const PENDING_INPUT_MAX: usize = 64 << 10;
 
-/// The program's output, and its input. Dropping it leaves the program running; its input ends with the last
-/// [`SessionInput`], unless it is a terminal.
+/// A process's output and input. Dropping the session leaves the process running; its stdin closes with the last [`SessionInput`], unless
+/// it is a terminal.
 #[derive(Debug)]
 pub struct AsyncSession {
     input: SessionInput,
@@ -78,9 +78,9 @@ impl AsyncSession {
             match read_available_output(socket, &mut self.decoder) {
                 Ok(count) if count > 0 => {}
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-                // A connection that was cut may be at its end, or broken.
+                // A lost connection shows up as either EOF or an error.
                 Ok(_) | Err(_) => {
-                    // A program on another machine is only known to be lost once both directions have ended.
+                    // The loss of a process on another host is detected only once both directions are shut down.
                     rustix::net::shutdown(socket, rustix::net::Shutdown::Both).ok();
                     let peer = peer.clone();
                     let exit_code = run_blocking(move || Ok(peer.after_hang_up()?)).await?;
@@ -126,12 +126,12 @@ impl SessionInput {
         run_blocking(move || Ok(peer.signal(number)?)).await
     }
 
-    /// Writes until at most `left` bytes are queued.
-    async fn flush_pending_input(&self, left: usize) -> Result<()> {
+    /// Writes until at most `max_pending` bytes are queued.
+    async fn flush_pending_input(&self, max_pending: usize) -> Result<()> {
         loop {
             let written = {
                 let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                if waiting.len() <= left {
+                if waiting.len() <= max_pending {
                     return Ok(());
                 }
                 let written = self.shared.socket.try_write(&waiting);
@@ -157,15 +157,15 @@ impl SessionInput {
 ///
 /// # Errors
 /// The container was removed instead, or could not be started.
-pub async fn await_session(ahead: Ahead) -> Result<AsyncSession> {
-    let awaited = match ahead {
+pub async fn await_session(state: Ahead) -> Result<AsyncSession> {
+    let pending = match state {
         Ahead::Running(session) => return AsyncSession::new(session),
-        Ahead::Awaited(awaited) => awaited,
+        Ahead::Awaited(pending) => pending,
     };
     let failed = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
-    let listener = UnixListener::from_std(awaited.listener()?).map_err(failed)?;
+    let listener = UnixListener::from_std(pending.listener()?).map_err(failed)?;
     let (socket, _) = listener.accept().await.map_err(failed)?;
-    AsyncSession::new(awaited.session(socket.into_std().map_err(failed)?)?)
+    AsyncSession::new(pending.session(socket.into_std().map_err(failed)?)?)
 }
 
 fn system_error(call: &'static str, source: io::Error) -> Error {

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::streams::fixture::Container;
 
-/// Long enough for what can be done to be done; what is waited for so long cannot come.
+/// Long enough for any possible progress; a future that is still pending after this is blocked.
 const A_WHILE: Duration = Duration::from_millis(50);
 
 fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
@@ -27,7 +27,7 @@ async fn read_frame(shim: &mut UnixStream) -> (u8, Vec<u8>) {
     (kind, payload)
 }
 
-/// A client that is attached, and the shim's end of its connection.
+/// An attached client, and the shim's end of its connection.
 async fn attached(container: &Container) -> (AsyncSession, UnixStream) {
     let listener = container.listen();
     let attach = Attach { stdin: true, stdout: true, stderr: true };
@@ -39,17 +39,17 @@ async fn attached(container: &Container) -> (AsyncSession, UnixStream) {
 }
 
 #[tokio::test]
-async fn messages_arrive_whole_however_they_are_cut() {
+async fn session_reassembles_fragmented_shim_frames() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
-    let said = [
+    let frames = [
         frame(b'1', b"out"),
         frame(b'?', b"what a newer shim may say"),
         frame(b'2', b"error"),
         frame(b'1', &[7; 64 << 10]),
         frame(b'x', br#"{"exit_code":7}"#),
     ];
-    let (small, large) = (said[..3].concat(), said[3..].concat());
+    let (small, large) = (frames[..3].concat(), frames[3..].concat());
     let speaker = tokio::spawn(async move {
         for byte in small {
             shim.write_all(&[byte]).await.unwrap();
@@ -72,13 +72,13 @@ async fn messages_arrive_whole_however_they_are_cut() {
 }
 
 #[tokio::test]
-async fn who_waits_has_no_buffer() {
+async fn session_next_future_holds_no_read_buffer() {
     let container = Container::running();
     let (mut session, _shim) = attached(&container).await;
     assert!(size_of_val(&session.next()) < READ_SIZE / 8);
 }
 
-/// A machine that knows of the program's end only once the client has hung up too.
+/// A remote host that reports the process's exit only after the client has also closed the connection.
 #[derive(Debug)]
 struct Far(std::os::unix::net::UnixStream);
 
@@ -94,16 +94,16 @@ impl FarEnd for Far {
 }
 
 #[tokio::test]
-async fn a_session_that_ended_without_a_word_is_hung_up_on() {
-    let (near, far) = std::os::unix::net::UnixStream::pair().unwrap();
-    far.shutdown(std::net::Shutdown::Write).unwrap();
-    far.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    let session = Session::remote(near, Arc::new(Far(far)), false, false).unwrap();
+async fn remote_session_shuts_down_socket_on_eof_without_exit_frame() {
+    let (local, remote) = std::os::unix::net::UnixStream::pair().unwrap();
+    remote.shutdown(std::net::Shutdown::Write).unwrap();
+    remote.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    let session = Session::remote(local, Arc::new(Far(remote)), false, false).unwrap();
     assert_eq!(AsyncSession::new(session).unwrap().next().await.unwrap(), Some(Output::Ended(9)));
 }
 
 #[tokio::test]
-async fn a_wait_that_is_given_up_loses_nothing() {
+async fn session_next_is_cancel_safe() {
     let container = Container::running();
     let (mut session, mut shim) = attached(&container).await;
     let message = frame(b'1', b"hello");
@@ -115,21 +115,21 @@ async fn a_wait_that_is_given_up_loses_nothing() {
 }
 
 #[tokio::test]
-async fn input_windows_and_leaving_are_messages_in_their_order() {
+async fn session_sends_stdin_resize_and_detach_frames_in_order() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     let input = session.input();
-    for said in [
+    for message in [
         Input::Window { rows: 24, columns: 300 },
         Input::Stdin(b"ls\n"),
-        // No bytes are not the end of them.
+        // Empty input is not EOF.
         Input::Stdin(b""),
         Input::Window { rows: 50, columns: 80 },
         Input::EndOfOutput,
         Input::Leave,
         Input::EndOfStdin,
     ] {
-        input.send(said).await.unwrap();
+        input.send(message).await.unwrap();
     }
     for expected in [
         (b'w', vec![0, 24, 1, 44]),
@@ -144,7 +144,7 @@ async fn input_windows_and_leaving_are_messages_in_their_order() {
 }
 
 #[tokio::test]
-async fn what_waits_for_a_slow_program_is_sent_whole_or_not_at_all() {
+async fn cancelled_session_send_never_writes_partial_frame() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     let input = session.input();
@@ -153,7 +153,7 @@ async fn what_waits_for_a_slow_program_is_sent_whole_or_not_at_all() {
     while timeout(A_WHILE, input.send(Input::Stdin(&message(sent)))).await.is_ok() {
         sent += 1;
     }
-    // The last one was given up: it may still be on its way.
+    // The last send was cancelled, but its frame may still arrive.
     let reader = tokio::spawn(async move {
         let mut got = Vec::new();
         loop {
@@ -171,7 +171,7 @@ async fn what_waits_for_a_slow_program_is_sent_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_session_that_is_left_ends_with_its_last_input() {
+async fn dropped_session_closes_with_its_last_input_handle() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     let (input, another) = (session.input(), session.input());
@@ -185,11 +185,11 @@ async fn a_session_that_is_left_ends_with_its_last_input() {
 }
 
 #[tokio::test]
-async fn a_shim_that_hangs_up_has_written_down_how_it_ended() {
+async fn session_uses_recorded_exit_code_when_shim_disconnects() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     shim.write_all(&frame(b'1', b"last words")).await.unwrap();
-    // Cut in the middle of a message.
+    // A truncated frame.
     shim.write_all(&frame(b'2', b"lost")[..6]).await.unwrap();
     container.end(3);
     drop(shim);
@@ -198,7 +198,7 @@ async fn a_shim_that_hangs_up_has_written_down_how_it_ended() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_an_error_and_the_last_there_is() {
+async fn shim_error_frame_ends_session_with_error() {
     let container = Container::running();
     let (session, mut shim) = attached(&container).await;
     shim.write_all(&frame(b'e', b"two clients have the input already")).await.unwrap();

@@ -9,10 +9,10 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::blocking::blocking_read;
 use crate::error::Result;
 
-/// One sample now, and one after every `period`; an error, and nothing after it, once the container is removed.
+/// Yields a sample now and after every `period`; ends with an error once the container is removed.
 pub fn stats(runtime: Runtime, id: String, period: Duration) -> impl Stream<Item = Result<StatsSample>> + Send + use<> {
     let mut ticks = interval(period);
-    // A sample that was late moves the others: two at once would tell nothing.
+    // A late sample delays the following ones: two back-to-back samples would be meaningless.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     stream::try_unfold((ticks, runtime, id), async |(mut ticks, runtime, id)| {
         ticks.tick().await;
@@ -36,7 +36,7 @@ mod tests {
     use crate::streams::fixture::Container;
 
     #[tokio::test]
-    async fn samples_go_on_until_the_container_is_removed() {
+    async fn stats_stream_continues_until_container_is_removed() {
         let container = Container::running();
         container.end(0);
         let mut samples = pin!(stats(container.runtime.clone(), container.id.clone(), Duration::from_millis(1)));

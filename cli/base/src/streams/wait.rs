@@ -15,7 +15,7 @@ pub enum WaitCondition {
     NotRunning,
     /// The current run exits, or the next one if the container is not running.
     NextExit,
-    /// It is removed.
+    /// The container has been removed.
     Removed,
 }
 
@@ -28,30 +28,30 @@ pub async fn wait(
     container: String,
     until: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
-    let mut seen = match observe_container_state(&runtime, container.clone(), until).await {
+    let mut observed = match observe_container_state(&runtime, container.clone(), until).await {
         // The container was removed on exit: clients call wait only after reading its last output.
         Err(error) if error.kind() == ErrorKind::NotFound && until != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
             run_blocking(move || {
                 let exit_code = journal.late_exit_code(&id).ok_or(error)?;
-                Ok(WaitState { id, exit_code, ahead: None })
+                Ok(WaitState { id, exit_code, next_exit: None })
             })
             .await?
         }
-        seen => seen?,
+        observed => observed?,
     };
     Ok(async move {
         loop {
-            let exit_code = match seen.ahead.take() {
-                Some(ahead) => await_exit_code(&runtime, &seen, ahead).await?,
-                None => seen.exit_code,
+            let exit_code = match observed.next_exit.take() {
+                Some(next_exit) => await_exit_code(&runtime, &observed, next_exit).await?,
+                None => observed.exit_code,
             };
             if until != WaitCondition::Removed {
                 return Ok(exit_code);
             }
-            seen = match observe_container_state(&runtime, seen.id, until).await {
+            observed = match observe_container_state(&runtime, observed.id, until).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(exit_code),
-                seen => WaitState { exit_code, ..seen? },
+                observed => WaitState { exit_code, ..observed? },
             };
         }
     })
@@ -63,7 +63,7 @@ struct WaitState {
     /// The exit code of its last run.
     exit_code: i32,
     /// A handle to the exit of the current or next run, if that is awaited.
-    ahead: Option<Ahead>,
+    next_exit: Option<Ahead>,
 }
 
 async fn observe_container_state(runtime: &Runtime, container: String, until: WaitCondition) -> Result<WaitState> {
@@ -73,30 +73,30 @@ async fn observe_container_state(runtime: &Runtime, container: String, until: Wa
 
 fn observe_container_state_blocking(runtime: &Runtime, container: &str, until: WaitCondition) -> Result<WaitState> {
     let (record, state) = runtime.record(container)?;
-    let over = |exit_code| WaitState { id: record.id.clone(), exit_code, ahead: None };
+    let finished = |exit_code| WaitState { id: record.id.clone(), exit_code, next_exit: None };
     if until == WaitCondition::NotRunning && !state.status.is_active() {
-        return Ok(over(state.exit_code));
+        return Ok(finished(state.exit_code));
     }
     match runtime.wait_for_next_exit(&record.id) {
-        // It has ended since.
-        Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(over(runtime.wait(&record.id)?)),
-        Err(skep_runtime::Error::NotRunning(_)) => Ok(over(runtime.wait(&record.id)?)),
-        ahead => Ok(WaitState { ahead: Some(ahead?), ..over(state.exit_code) }),
+        // The container has exited since its state was read.
+        Ok(Ahead::Awaited(_)) if until == WaitCondition::NotRunning => Ok(finished(runtime.wait(&record.id)?)),
+        Err(skep_runtime::Error::NotRunning(_)) => Ok(finished(runtime.wait(&record.id)?)),
+        next_exit => Ok(WaitState { next_exit: Some(next_exit?), ..finished(state.exit_code) }),
     }
 }
 
-/// Waits for the run that `ahead` refers to; returns its exit code.
-async fn await_exit_code(runtime: &Runtime, seen: &WaitState, ahead: Ahead) -> Result<i32> {
-    let mut session = await_session(ahead).await?;
+/// Waits for the run that `next_exit` refers to; returns its exit code.
+async fn await_exit_code(runtime: &Runtime, observed: &WaitState, next_exit: Ahead) -> Result<i32> {
+    let mut session = await_session(next_exit).await?;
     loop {
         match session.next().await {
             Ok(Some(Output::Ended(exit_code))) => return Ok(exit_code),
             Ok(Some(_)) => {}
             // It never ran: it could not be started, or was removed.
             Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
-                let (runtime, id) = (runtime.clone(), seen.id.clone());
+                let (runtime, id) = (runtime.clone(), observed.id.clone());
                 let found = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
-                return Ok(found.unwrap_or(seen.exit_code));
+                return Ok(found.unwrap_or(observed.exit_code));
             }
             Err(error) => return Err(error),
         }
@@ -123,7 +123,7 @@ mod tests {
         wait(container.runtime.clone(), container.id.clone(), until).await.unwrap()
     }
 
-    /// As the shim of a container that is started: calls who waits.
+    /// Acts as the shim of a starting container: connects to the waiting client.
     async fn started(container: &Container) -> UnixStream {
         let entries = std::fs::read_dir(container.runtime.roots().run_root.join("ahead")).unwrap();
         let mut paths = entries.map(|entry| entry.unwrap().path());
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_a_life_is_told_by_its_shim() {
+    async fn container_wait_returns_exit_code_from_shim() {
         let container = Container::running();
         let listener = container.listen();
         let exit = waited(&container, WaitCondition::NotRunning).await;
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_run_is_waited_for_only_where_that_is_asked_for() {
+    async fn wait_on_stopped_container_blocks_for_next_exit_but_not_not_running() {
         let container = Container::running();
         container.end(3);
         assert_eq!(waited(&container, WaitCondition::NotRunning).await.now_or_never().unwrap().unwrap(), 3);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_removal_tells_of_the_last_life() {
+    async fn wait_for_removal_returns_exit_code_of_last_run() {
         let container = Container::running();
         container.end(3);
         let exit = waited(&container, WaitCondition::Removed).await;
@@ -161,12 +161,12 @@ mod tests {
         container.remove();
         shim.write_all(ENDED).await.unwrap();
         assert_eq!(exit.await.unwrap(), 7);
-        let gone = wait(container.runtime.clone(), container.id.clone(), WaitCondition::Removed).await;
-        assert_eq!(gone.err().map(|error| error.kind()), Some(ErrorKind::NotFound));
+        let after_removal = wait(container.runtime.clone(), container.id.clone(), WaitCondition::Removed).await;
+        assert_eq!(after_removal.err().map(|error| error.kind()), Some(ErrorKind::NotFound));
     }
 
     #[tokio::test]
-    async fn who_asks_a_moment_late_is_told_of_the_last_end_and_of_no_next() {
+    async fn wait_just_after_removal_returns_last_exit_code_except_for_next_exit() {
         let container = Container::running();
         container.remove();
         let ended = BTreeMap::from([("exitCode".to_owned(), "3".to_owned())]);
