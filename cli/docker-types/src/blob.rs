@@ -99,13 +99,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_it_holds_is_base64_and_never_shown() {
+    fn secret_data_is_base64_and_redacted_in_debug_and_errors() {
         let text = r#"{"Name":"db","Labels":null,"Data":"aHVudGVyMg=="}"#;
         let spec: BlobSpec = serde_json::from_str(text).unwrap();
         assert_eq!(spec.data.as_ref().unwrap().0, b"hunter2");
         assert_eq!(serde_json::to_string(&spec).unwrap(), text);
-        let shown = format!("{spec:?}");
-        assert!(!shown.contains("hunter2") && !shown.contains("aHVudGVyMg"), "{shown}");
+        let debug = format!("{spec:?}");
+        assert!(!debug.contains("hunter2") && !debug.contains("aHVudGVyMg"), "{debug}");
         let error = serde_json::from_str::<BlobSpec>(r#"{"Data":"hunter2!"}"#).unwrap_err().to_string();
         assert!(!error.contains("hunter2"), "{error}");
     }

@@ -9,7 +9,7 @@ use super::create::{Config, EndpointSettings, HostConfig, PortBinding};
 use super::image::Descriptor;
 use super::{Maybe, Named, maybe};
 
-/// Everything about a container.
+/// The result of inspecting a container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Container {
@@ -73,7 +73,7 @@ pub struct Health {
     pub log: Option<Vec<HealthResult>>,
 }
 
-/// One probe.
+/// The result of one health check probe.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HealthResult {
@@ -101,7 +101,7 @@ pub struct MountPoint {
     pub propagation: String,
 }
 
-/// Its networks and ports.
+/// A container's networks and ports.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkSettings {
@@ -187,7 +187,7 @@ pub struct SummaryHost {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Its networks, in a list.
+/// The networks of a listed container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SummaryNetworks {
@@ -202,7 +202,7 @@ pub struct SummaryHealth {
     pub failing_streak: u32,
 }
 
-/// One file of `GET /containers/ID/changes`: 0 for one that has changed, 1 for a new one, 2 for one that is gone.
+/// One file of `GET /containers/ID/changes`: 0 if modified, 1 if added, 2 if deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Change {
@@ -210,7 +210,7 @@ pub struct Change {
     pub kind: u8,
 }
 
-/// The answer of `GET /containers/ID/top`.
+/// The response of `GET /containers/ID/top`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Top {

@@ -343,7 +343,7 @@ pub struct EndpointSettings {
     pub other: Map<String, Value>,
 }
 
-/// The addresses asked for.
+/// The requested addresses.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointAddresses {
@@ -381,7 +381,7 @@ pub struct UpdateRequest {
     pub other: Map<String, Value>,
 }
 
-/// The answer to `POST /containers/create`.
+/// The response of `POST /containers/create`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct CreateResponse {

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_may_say_again_what_was_asked_for() {
+    fn exec_start_request_ignores_repeated_create_fields() {
         let body = r#"{"Detach":false,"Tty":true,"Cmd":["sh"],"AttachStdin":true,"Priority":1}"#;
         let read: StartRequest = serde_json::from_str(body).unwrap();
         assert_eq!(read, StartRequest { tty: true, ..StartRequest::default() });

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::create::HealthConfig;
 use super::{Empty, Maybe, Named, maybe};
 
-/// Everything about an image.
+/// The result of inspecting an image.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Image {
@@ -92,7 +92,7 @@ pub struct Config {
     pub shell: Maybe<Vec<String>>,
 }
 
-/// Its layers.
+/// An image's layers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RootFs {
@@ -108,7 +108,7 @@ pub struct Metadata {
     pub last_tag_time: String,
 }
 
-/// Its manifest, or an index of several.
+/// An image's manifest, or an index of several.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Descriptor {
@@ -158,7 +158,7 @@ pub struct UnpackedSize {
     pub unpacked: u64,
 }
 
-/// A platform as the OCI writes it.
+/// A platform in OCI format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Platform {
@@ -212,7 +212,7 @@ pub struct HistoryItem {
 pub enum Deleted {
     /// A name that was removed from the image.
     Untagged(String),
-    /// An image or a layer that is gone.
+    /// A deleted image or layer.
     Deleted(String),
 }
 

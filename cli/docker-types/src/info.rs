@@ -127,7 +127,7 @@ pub struct Info {
     pub run_root_dir: Option<String>,
 }
 
-/// A device that can be asked for by its name.
+/// A device that can be requested by name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DiscoveredDevice {

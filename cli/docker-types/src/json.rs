@@ -31,7 +31,7 @@ impl<'de> Deserializer<'de> for Lenient {
             Value::Object(fields) => {
                 visitor.visit_map(MapDeserializer::new(fields.into_iter().map(|(name, value)| (name, Self(value)))))
             }
-            // Not left to the value, for whose arrays and objects every visitor would be compiled once more.
+            // Not delegated to `Value`, which would instantiate every visitor again for its arrays and objects.
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
             Value::Number(number) => number.deserialize_any(visitor),
@@ -109,7 +109,7 @@ impl Fields {
     fn take_named_fields(&mut self, names: &'static [&'static str]) -> Lenient {
         let mut taken = Map::new();
         for (name, value) in mem::take(&mut self.0) {
-            // Go, too, goes by the last one where a field is there twice.
+            // As in Go, the last occurrence of a duplicate field wins.
             match match_field_name(names, &name) {
                 Some(name) => taken.insert(name.to_owned(), value),
                 None => self.0.insert(name, value),
@@ -119,10 +119,10 @@ impl Fields {
     }
 }
 
-/// The field that `given` refers to: an exact match, or else a case-insensitive one.
-fn match_field_name(names: &[&'static str], given: &str) -> Option<&'static str> {
-    let exact = names.iter().find(|name| **name == given);
-    exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(given))).copied()
+/// The field that `key` refers to: an exact match, or else a case-insensitive one.
+fn match_field_name(names: &[&'static str], key: &str) -> Option<&'static str> {
+    let exact = names.iter().find(|name| **name == key);
+    exact.or_else(|| names.iter().find(|name| name.eq_ignore_ascii_case(key))).copied()
 }
 
 impl<'de> Deserializer<'de> for &mut Fields {
@@ -198,8 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn null_is_the_empty_value() {
-        // As docker-py writes a tmpfs, and a swarm whose raft has one setting.
+    fn json_null_deserializes_as_zero_value() {
+        // The JSON that docker-py sends for a tmpfs mount, and for a swarm with a single Raft setting.
         let mount: Mount = read(json!({"Type": "tmpfs", "Source": null, "Target": "/t", "ReadOnly": false}));
         assert_eq!((mount.source.as_str(), mount.target.as_str()), ("", "/t"));
         let init: InitRequest = read(json!({
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn null_is_the_empty_value_in_every_part_of_an_object() {
+    fn json_null_is_zero_value_throughout_container_create_request() {
         let request: CreateRequest = read(json!({
             "Image": "x", "Hostname": null, "Domainname": null, "User": null, "WorkingDir": null, "Tty": null,
             "OpenStdin": null, "AttachStdin": null, "AttachStdout": null, "AttachStderr": null,
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_known_in_any_case() {
+    fn json_field_names_match_case_insensitively() {
         let request: CreateRequest = read(json!({
             "image": "x", "labels": {"Image": "1", "image": "2"}, "unheardOf": 1,
             "hostconfig": {"networkMode": "none", "nanoCPUs": 5, "mounts": [{"type": "tmpfs", "target": "/t"}]},
@@ -239,14 +239,14 @@ mod tests {
         assert_eq!((host.network_mode.as_str(), host.resources.nano_cpus), ("none", Some(5)));
         assert_eq!(host.mounts.unwrap()[0].target, "/t");
         assert_eq!(request.other.keys().collect::<Vec<_>>(), ["unheardOf"]);
-        // Docker's reference calls it so, and its engine otherwise.
+        // Docker's API reference spells it `HealthCheck`, unlike its engine.
         let container = json!({"HealthCheck": {"Test": ["NONE"]}});
         let spec: ServiceSpec = read(json!({"TaskTemplate": {"ContainerSpec": container}}));
         assert!(spec.task_template.container_spec.unwrap().healthcheck.is_some());
     }
 
     #[test]
-    fn what_says_something_is_read_as_it_is() {
+    fn lenient_json_preserves_non_null_service_spec_values() {
         let body =
             json!({"Labels": {"a": "b"}, "TaskTemplate": {"ForceUpdate": 3}, "Mode": {"Global": {}}, "New": [null]});
         let spec: ServiceSpec = read(body.clone());

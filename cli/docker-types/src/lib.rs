@@ -1,12 +1,11 @@
 //! Serde types for the JSON requests and responses of the Docker Engine API.
 //!
-//! Names, nesting and the meaning of null are those of the Engine API (1.41 to [`API_VERSION`]). A field that skep never
-//! writes is there all the same: a request that carries it must be understood, and refused where skep cannot do what it
-//! asks.
+//! Names, nesting and the meaning of null follow the Engine API (1.41 to [`API_VERSION`]). Fields that skep never writes are included too:
+//! a request that sets one must be parsed, and rejected if skep does not support it.
 //!
 //! Invariants:
-//! - **What was read is written back unchanged**: a null stays a null, and what is missing stays missing.
-//! - What a request carries beyond the fields here is kept by name (`other`), for `refuse` to look at.
+//! - **JSON round-trips unchanged**: a null stays null, and a missing field stays missing.
+//! - Unknown request fields are stored by name (`other`), for `reject_unknown_fields` to check.
 #![allow(missing_docs)] // The fields' documentation is docker's: https://docs.docker.com/reference/api/engine/
 
 pub mod blob;
@@ -75,8 +74,8 @@ pub(crate) fn maybe<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer
 pub(crate) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     match Option::deserialize(deserializer)? {
         None => Ok(None),
-        Some(Value::String(word)) => Ok(Some(vec![word])),
-        Some(words) => Vec::deserialize(Lenient(words)).map(Some).map_err(D::Error::custom),
+        Some(Value::String(arg)) => Ok(Some(vec![arg])),
+        Some(args) => Vec::deserialize(Lenient(args)).map(Some).map_err(D::Error::custom),
     }
 }
 
@@ -115,7 +114,7 @@ impl<V> Named<V> {
         self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value)
     }
 
-    /// The value of a name, which is added at the end when it is not there.
+    /// The value of a name. A missing name is appended.
     pub fn entry(&mut self, name: &str) -> &mut V
     where
         V: Default,
@@ -188,10 +187,10 @@ fn is_zero_value(value: &Value) -> bool {
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`].
 pub fn reject_if_set(name: &str, value: &impl Serialize) -> Result<()> {
-    let asked = serde_json::to_value(value).unwrap_or(Value::Null);
-    match is_zero_value(&asked) {
+    let json = serde_json::to_value(value).unwrap_or(Value::Null);
+    match is_zero_value(&json) {
         true => Ok(()),
-        false => Err(Error::new(skep_common::ErrorKind::NotSupported, format!("{name} is not supported: {asked}"))),
+        false => Err(Error::new(skep_common::ErrorKind::NotSupported, format!("{name} is not supported: {json}"))),
     }
 }
 
@@ -200,6 +199,6 @@ pub fn reject_if_set(name: &str, value: &impl Serialize) -> Result<()> {
 /// # Errors
 /// [`skep_common::ErrorKind::NotSupported`].
 pub fn reject_unknown_fields(fields: &serde_json::Map<String, Value>) -> Result<()> {
-    let mut asked = fields.iter().filter(|(name, _)| !PORTAINER_UI_FIELDS.contains(&name.as_str()));
-    asked.try_for_each(|(name, value)| reject_if_set(name, value))
+    let mut unknown = fields.iter().filter(|(name, _)| !PORTAINER_UI_FIELDS.contains(&name.as_str()));
+    unknown.try_for_each(|(name, value)| reject_if_set(name, value))
 }

@@ -75,7 +75,7 @@ pub struct ConfigReference {
     pub network: String,
 }
 
-/// A container on it.
+/// A container attached to the network.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkContainer {

@@ -13,7 +13,7 @@ pub struct Line {
     pub status: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress_detail: Option<Detail>,
-    /// The bar, for clients that draw none of their own.
+    /// The rendered progress bar, for clients that do not draw one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -18,7 +18,7 @@ const NOT_READ: [(&str, &str, &str); 2] = [
 /// A request body or part of one, skep's field names for it, and Docker's published field names.
 type Body = (&'static str, Vec<String>, &'static str);
 
-/// Asks a type for the names of its fields.
+/// A deserializer that captures a type's field names.
 struct FieldNameProbe;
 
 impl<'de> Deserializer<'de> for FieldNameProbe {
@@ -44,12 +44,12 @@ impl<'de> Deserializer<'de> for FieldNameProbe {
 }
 
 fn field_names<T>(read: impl FnOnce(FieldNameProbe) -> Result<T, Error>) -> Vec<String> {
-    let told = read(FieldNameProbe).err().map(|names| names.to_string()).unwrap_or_default();
-    told.split_whitespace().map(str::to_owned).collect()
+    let joined = read(FieldNameProbe).err().map(|names| names.to_string()).unwrap_or_default();
+    joined.split_whitespace().map(str::to_owned).collect()
 }
 
 #[test]
-fn each_published_field_is_read_or_left_out_for_a_reason() {
+fn every_documented_api_request_field_is_parsed_or_explicitly_excluded() {
     for (body, known, published) in
         [container_request_fields(), exec_volume_network_fields(), swarm_request_fields(), service_request_fields()]
             .concat()
@@ -57,7 +57,7 @@ fn each_published_field_is_read_or_left_out_for_a_reason() {
         assert!(!known.is_empty(), "{body}");
         for name in published.split_whitespace() {
             let is_known = known.iter().any(|known| known.eq_ignore_ascii_case(name));
-            let is_left_out = NOT_READ.iter().any(|(place, field, _)| (*place, *field) == (body, name));
+            let is_left_out = NOT_READ.iter().any(|(excluded_body, field, _)| (*excluded_body, *field) == (body, name));
             assert!(is_known != is_left_out, "{body}: {name}");
         }
     }

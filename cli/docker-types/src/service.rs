@@ -106,7 +106,7 @@ pub struct JobRun {
     pub err: Option<String>,
 }
 
-/// How the last update went.
+/// The status of the last update.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UpdateStatus {
@@ -401,7 +401,7 @@ pub struct ContainerSpec {
     pub ulimits: Option<Vec<Ulimit>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oom_score_adj: Option<i64>,
-    // Docker has the following for single containers only: they are called as in `HostConfig`.
+    // Docker supports the following only for standalone containers. They are named as in `HostConfig`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub privileged: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -416,7 +416,7 @@ pub struct ContainerSpec {
     pub shm_size: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub security_opt: Option<Vec<String>>,
-    // Docker has these on one machine only, by Compose.
+    // Docker supports these only on a single host, through Compose.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub post_start: Option<Vec<Hook>>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -82,7 +82,7 @@ pub struct TaskStatus {
     pub volume_warning: Option<String>,
 }
 
-/// Its container.
+/// A task's container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerStatus {
@@ -93,7 +93,7 @@ pub struct ContainerStatus {
     pub exit_code: i32,
 }
 
-/// Its ports on the node.
+/// A task's ports on the node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortStatus {
@@ -101,7 +101,7 @@ pub struct PortStatus {
     pub ports: Option<Vec<PortConfig>>,
 }
 
-/// A network it is on.
+/// A network that a task is attached to.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkAttachment {

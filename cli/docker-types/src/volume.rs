@@ -26,7 +26,7 @@ pub struct Volume {
     pub usage_data: Option<UsageData>,
 }
 
-/// How much is in a volume, in bytes (-1 where that is not known), and how many containers use it.
+/// A volume's size in bytes (-1 if unknown), and how many containers use it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UsageData {
@@ -34,7 +34,7 @@ pub struct UsageData {
     pub ref_count: i64,
 }
 
-/// The answer to `GET /volumes`.
+/// The response of `GET /volumes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct List {
