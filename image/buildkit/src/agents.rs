@@ -53,10 +53,10 @@ impl Ssh for SshAgents {
         let id = request.metadata().get(AGENT_ID_HEADER).and_then(|id| id.to_str().ok()).unwrap_or_default();
         let socket = self.agent_socket_path(id)?;
         let mut agent = connect_to_ssh_agent(&socket).await.map_err(|error| to_grpc_status(&error))?;
-        let mut questions = messages_to_byte_reader(request.into_inner(), |part| part.data);
+        let mut agent_requests = messages_to_byte_reader(request.into_inner(), |part| part.data);
         Ok(Response::new(create_response_stream(|sender| async move {
-            while let Ok(question) = read_agent_message(&mut questions).await {
-                let data = forward_allowed_agent_request(&question, &mut agent)
+            while let Ok(agent_request) = read_agent_message(&mut agent_requests).await {
+                let data = forward_allowed_agent_request(&agent_request, &mut agent)
                     .await
                     .map_err(|error| Status::aborted(error.to_string()))?;
                 if sender.send(BytesMessage { data }).await.is_err() {
@@ -84,13 +84,13 @@ async fn read_agent_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result
 }
 
 async fn forward_allowed_agent_request(
-    question: &[u8],
+    request: &[u8],
     agent: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Vec<u8>> {
-    if !question.get(size_of::<u32>()).is_some_and(|kind| ALLOWED_REQUESTS.contains(kind)) {
+    if !request.get(size_of::<u32>()).is_some_and(|kind| ALLOWED_REQUESTS.contains(kind)) {
         return Ok(FAILURE_RESPONSE.to_vec());
     }
-    agent.write_all(question).await?;
+    agent.write_all(request).await?;
     read_agent_message(agent).await
 }
 
@@ -100,16 +100,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_step_may_sign_and_change_nothing() {
+    async fn build_ssh_agent_forwards_signing_and_blocks_modification() {
         let (mut agent, mut other) = tokio::io::duplex(64);
         other.write_all(&[0, 0, 0, 2, 14, 7]).await.unwrap();
-        // To remove all keys is 19.
+        // Message type 19 removes all keys.
         assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), FAILURE_RESPONSE);
         assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
         drop(agent);
-        let mut heard = Vec::new();
-        other.read_to_end(&mut heard).await.unwrap();
-        assert_eq!(heard, [0, 0, 0, 2, 13, 1]);
+        let mut received = Vec::new();
+        other.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, [0, 0, 0, 2, 13, 1]);
         assert!(read_agent_message(&mut [1_u8, 0, 0, 0].as_slice()).await.is_err());
     }
 }

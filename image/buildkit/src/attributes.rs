@@ -79,16 +79,16 @@ pub(crate) fn build_solve_request(
 
 /// The image names in these exporter attributes.
 pub(crate) fn parse_exported_image_names(result: &HashMap<String, String>) -> Vec<Reference> {
-    let said = result.get("name").into_iter().flat_map(|names| names.split(','));
-    said.filter_map(|name| name.parse().ok()).collect()
+    let image_names = result.get("name").into_iter().flat_map(|names| names.split(','));
+    image_names.filter_map(|name| name.parse().ok()).collect()
 }
 
-fn to_cache_option_entries(places: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
-    let entry = |place: &BuildPlace| CacheOptionsEntry {
-        r#type: place.kind.clone(),
-        attrs: place.attributes.clone().into_iter().collect(),
+fn to_cache_option_entries(locations: &[BuildPlace]) -> Vec<CacheOptionsEntry> {
+    let entry = |location: &BuildPlace| CacheOptionsEntry {
+        r#type: location.kind.clone(),
+        attrs: location.attributes.clone().into_iter().collect(),
     };
-    places.iter().map(entry).collect()
+    locations.iter().map(entry).collect()
 }
 
 fn build_frontend_attributes(request: &BuildImage) -> Result<HashMap<String, String>> {
@@ -105,22 +105,22 @@ fn build_frontend_attributes(request: &BuildImage) -> Result<HashMap<String, Str
             attributes.insert(format!("{name}:{key}"), value.to_owned());
         }
     }
-    let mut tell = |name: &str, value: Option<String>| {
+    let mut set = |name: &str, value: Option<String>| {
         attributes.extend(value.map(|value| (name.to_owned(), value)));
     };
     for name in ["target", "platform"] {
-        tell(name, request.values(name).last().map(str::to_owned));
+        set(name, request.values(name).last().map(str::to_owned));
     }
     for name in ["provenance", "sbom"] {
-        tell(&format!("attest:{name}"), request.values(name).last().map(str::to_owned));
+        set(&format!("attest:{name}"), request.values(name).last().map(str::to_owned));
     }
-    tell("no-cache", request.no_cache.then(String::new));
-    tell("image-resolve-mode", request.pull.then(|| "pull".to_owned()));
-    tell("force-network-mode", request.values("network").last().map(parse_network_mode).transpose()?);
-    tell("shm-size", request.values("shm-size").last().map(parse_shm_size).transpose()?);
-    tell("ulimit", Some(request.values("ulimit").collect::<Vec<_>>().join(",")).filter(|all| !all.is_empty()));
+    set("no-cache", request.no_cache.then(String::new));
+    set("image-resolve-mode", request.pull.then(|| "pull".to_owned()));
+    set("force-network-mode", request.values("network").last().map(parse_network_mode).transpose()?);
+    set("shm-size", request.values("shm-size").last().map(parse_shm_size).transpose()?);
+    set("ulimit", Some(request.values("ulimit").collect::<Vec<_>>().join(",")).filter(|all| !all.is_empty()));
     let hosts = request.values("add-host").map(parse_extra_host).collect::<Result<Vec<_>>>()?;
-    tell("add-hosts", Some(hosts.join(",")).filter(|all| !all.is_empty()));
+    set("add-hosts", Some(hosts.join(",")).filter(|all| !all.is_empty()));
     Ok(attributes)
 }
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_told_in_buildkit_s_words() {
+    fn build_flags_convert_to_buildkit_frontend_attributes() {
         let request = BuildImage {
             pull: true,
             no_cache: true,
@@ -178,9 +178,9 @@ mod tests {
         };
         let output = BuildPlace { kind: "docker".to_owned(), ..BuildPlace::default() };
         let inputs = vec![("filename".to_owned(), "x".to_owned())];
-        let asked = build_solve_request(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
-        let told: BTreeMap<&str, &str> =
-            asked.frontend_attrs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let solve = build_solve_request(&request, inputs, &output, [std::slice::from_ref(&from), &[]]).unwrap();
+        let attrs: BTreeMap<&str, &str> =
+            solve.frontend_attrs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let expected = BTreeMap::from([
             ("build-arg:A", "b=c"),
             ("label:k", ""),
@@ -195,15 +195,15 @@ mod tests {
             ("filename", "x"),
             ("cache-imports", r#"[{"Type":"registry","Attrs":{"ref":"r.example/cache"}}]"#),
         ]);
-        assert_eq!(told, expected);
-        assert_eq!(asked.entitlements, [HOST_NETWORK]);
-        assert_eq!(asked.exporters[0].attrs["name"], "docker.io/library/a:latest,r.example/b:2");
-        assert_eq!(asked.exporter_attrs_deprecated, asked.exporters[0].attrs);
-        assert_eq!(parse_exported_image_names(&asked.exporters[0].attrs), request.tags);
+        assert_eq!(attrs, expected);
+        assert_eq!(solve.entitlements, [HOST_NETWORK]);
+        assert_eq!(solve.exporters[0].attrs["name"], "docker.io/library/a:latest,r.example/b:2");
+        assert_eq!(solve.exporter_attrs_deprecated, solve.exporters[0].attrs);
+        assert_eq!(parse_exported_image_names(&solve.exporters[0].attrs), request.tags);
     }
 
     #[test]
-    fn what_buildkit_cannot_do_is_refused_by_its_name() {
+    fn build_flags_unsupported_by_buildkit_are_rejected() {
         for (name, value) in [("memory", "1g"), ("network", "app"), ("shm-size", "x"), ("add-host", "x")] {
             assert!(build_frontend_attributes(&request(&[(name, value)])).is_err(), "{name}");
         }

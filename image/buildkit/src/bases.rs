@@ -5,29 +5,29 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The images of `FROM` and `COPY --from`, without the Dockerfile's own stages. `arguments` are the build arguments, as
 /// `NAME=VALUE`. Names that cannot be resolved are left to the builder.
 pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSet<String> {
-    let given: BTreeMap<&str, &str> = arguments.iter().filter_map(|argument| argument.split_once('=')).collect();
+    let build_args: BTreeMap<&str, &str> = arguments.iter().filter_map(|argument| argument.split_once('=')).collect();
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
-    let (mut stages, mut images, mut has_begun) = (BTreeSet::new(), BTreeSet::new(), false);
-    let whole = dockerfile.replace("\\\r\n", " ").replace("\\\n", " ");
-    for line in whole.lines().filter(|line| !line.trim_start().starts_with('#')) {
-        let mut words = line.split_whitespace();
-        let instruction = words.next().unwrap_or_default().to_ascii_uppercase();
+    let (mut stages, mut images, mut in_stage) = (BTreeSet::new(), BTreeSet::new(), false);
+    let joined = dockerfile.replace("\\\r\n", " ").replace("\\\n", " ");
+    for line in joined.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        let mut tokens = line.split_whitespace();
+        let instruction = tokens.next().unwrap_or_default().to_ascii_uppercase();
         let image = match instruction.as_str() {
-            "ARG" if !has_begun => {
-                for word in words {
+            "ARG" if !in_stage => {
+                for token in tokens {
                     let (name, default) =
-                        word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-                    let value = given.get(name).copied().or(default.map(|value| value.trim_matches(['"', '\''])));
+                        token.split_once('=').map_or((token, None), |(name, value)| (name, Some(value)));
+                    let value = build_args.get(name).copied().or(default.map(|value| value.trim_matches(['"', '\''])));
                     variables.extend(value.map(|value| (name.to_owned(), value.to_owned())));
                 }
                 None
             }
             "FROM" => {
-                has_begun = true;
-                let words: Vec<&str> = words.filter(|word| !word.starts_with("--")).collect();
-                let image = words.first().and_then(|word| expand_variables(word, &variables));
+                in_stage = true;
+                let tokens: Vec<&str> = tokens.filter(|token| !token.starts_with("--")).collect();
+                let image = tokens.first().and_then(|token| expand_variables(token, &variables));
                 let image = image.filter(|image| !stages.contains(&image.to_lowercase()));
-                if let [_, link, stage, ..] = words.as_slice()
+                if let [_, link, stage, ..] = tokens.as_slice()
                     && link.eq_ignore_ascii_case("as")
                 {
                     stages.insert(stage.to_lowercase());
@@ -35,7 +35,7 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
                 image
             }
             "COPY" => {
-                let from = words.find_map(|word| word.strip_prefix("--from="));
+                let from = tokens.find_map(|token| token.strip_prefix("--from="));
                 let is_stage = |name: &str| stages.contains(&name.to_lowercase()) || name.parse::<usize>().is_ok();
                 from.filter(|name| !is_stage(name)).and_then(|name| expand_variables(name, &variables))
             }
@@ -47,16 +47,16 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
 }
 
 /// Expands the variables in a word; `None` if one is undefined.
-fn expand_variables(word: &str, variables: &BTreeMap<String, String>) -> Option<String> {
+fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option<String> {
     let mut text = String::new();
-    let mut rest = word;
+    let mut rest = token;
     while let Some((before, after)) = rest.split_once('$') {
         text.push_str(before);
-        let (name, default, behind) = match after.strip_prefix('{') {
+        let (name, default, remainder) = match after.strip_prefix('{') {
             Some(inside) => {
-                let (inside, behind) = inside.split_once('}')?;
+                let (inside, remainder) = inside.split_once('}')?;
                 let (name, default) = inside.split_once(":-").map_or((inside, None), |(name, text)| (name, Some(text)));
-                (name, default, behind)
+                (name, default, remainder)
             }
             None => {
                 let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
@@ -64,7 +64,7 @@ fn expand_variables(word: &str, variables: &BTreeMap<String, String>) -> Option<
             }
         };
         text.push_str(variables.get(name).map(String::as_str).or(default)?);
-        rest = behind;
+        rest = remainder;
     }
     Some(text + rest)
 }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_told_from_stages() {
+    fn dockerfile_base_images_exclude_stage_names() {
         let dockerfile = "# FROM nothing\nARG VERSION=1\nARG BASE=\"alpine\"\nARG UNSET\n\
             FROM --platform=linux/amd64 golang:${VERSION} AS build\nARG BASE=late\nFROM $BASE \\\n  as Final\n\
             COPY --from=build /a /a\nCOPY --chown=1 --from=nginx:2 /b /b\nCOPY --from=0 /c /c\n\

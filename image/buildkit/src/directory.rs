@@ -30,7 +30,7 @@ pub(crate) enum Directory {
 
 impl Directory {
     /// Lists the files in BuildKit's format, each directory before its contents.
-    pub(crate) fn list_matching_files(&self, wanted: &FileFilter) -> Result<Vec<Stat>> {
+    pub(crate) fn list_matching_files(&self, filter: &FileFilter) -> Result<Vec<Stat>> {
         let root = match self {
             Self::Here(root) => root,
             Self::Made(files) => {
@@ -44,7 +44,8 @@ impl Directory {
                 return Ok(described.collect());
             }
         };
-        let mut walk = DirectoryWalker { root, wanted, above: Vec::new(), names: HashMap::new(), found: Vec::new() };
+        let mut walk =
+            DirectoryWalker { root, filter, pending_parents: Vec::new(), names: HashMap::new(), found: Vec::new() };
         walk.walk_directory("")?;
         Ok(walk.found)
     }
@@ -54,7 +55,7 @@ impl Directory {
         match self {
             Self::Here(root) => {
                 let path = root.join(name);
-                // It may have become a link since it was listed.
+                // The file may have been replaced by a symlink since it was listed.
                 let file = open(&path, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
                 Ok(Box::new(File::from(file.map_err(|error| Error::file("read", &path)(error.into()))?)))
             }
@@ -72,27 +73,27 @@ pub(crate) fn is_regular_file(listed: &Stat) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct FileFilter {
     /// Include patterns; `None` includes everything.
-    pub only: Option<Patterns>,
+    pub include: Option<Patterns>,
     /// Exclude patterns.
     pub left_out: Patterns,
 }
 
 impl FileFilter {
     fn matches(&self, path: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| only.matches(path)) && !self.left_out.matches(path)
+        self.include.as_ref().is_none_or(|include| include.matches(path)) && !self.left_out.matches(path)
     }
 
     fn may_match_below(&self, directory: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| only.matches(directory) || only.may_match_below(directory))
+        self.include.as_ref().is_none_or(|include| include.matches(directory) || include.may_match_below(directory))
             && (!self.left_out.matches(directory) || self.left_out.may_have_exception_below(directory))
     }
 }
 
 struct DirectoryWalker<'a> {
     root: &'a Path,
-    wanted: &'a FileFilter,
+    filter: &'a FileFilter,
     /// Parent directories, which are sent only if something in them is.
-    above: Vec<(String, Metadata)>,
+    pending_parents: Vec<(String, Metadata)>,
     /// The first path seen for each hard-linked file.
     names: HashMap<(u64, u64), String>,
     found: Vec<Stat>,
@@ -123,23 +124,23 @@ impl DirectoryWalker<'_> {
         let path = self.root.join(&name);
         let status = match fs::symlink_metadata(&path) {
             Ok(status) => status,
-            // Gone since it was listed.
+            // The entry was removed since it was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(Error::file("read", &path)(error)),
         };
-        let (is_directory, is_wanted) = (status.is_dir(), self.wanted.matches(&name));
-        if is_wanted {
-            for (name, status) in std::mem::take(&mut self.above) {
+        let (is_directory, is_included) = (status.is_dir(), self.filter.matches(&name));
+        if is_included {
+            for (name, status) in std::mem::take(&mut self.pending_parents) {
                 self.add_entry_stat(name, &status)?;
             }
             self.add_entry_stat(name.clone(), &status)?;
         }
-        if is_directory && self.wanted.may_match_below(&name) {
-            if !is_wanted {
-                self.above.push((name.clone(), status));
+        if is_directory && self.filter.may_match_below(&name) {
+            if !is_included {
+                self.pending_parents.push((name.clone(), status));
             }
             self.walk_directory(&name)?;
-            self.above.pop_if(|(above, _)| *above == name);
+            self.pending_parents.pop_if(|(parent, _)| *parent == name);
         }
         Ok(())
     }
@@ -195,7 +196,7 @@ fn saturating_i64(size: u64) -> i64 {
 fn derive_mtime_from_content(content: &[u8]) -> i64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(content);
-    // Before 2007, which every file system can keep.
+    // The result is before 2007, which every file system can store.
     saturating_i64(hasher.finish() >> 4)
 }
 
@@ -210,7 +211,7 @@ fn to_go_file_mode(mode: u32) -> u32 {
         _ => 0,
     };
     let special: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    let special = special.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, own)| own).sum::<u32>();
+    let special = special.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, go_bit)| go_bit).sum::<u32>();
     kind | special | (mode & 0o777)
 }
 
@@ -222,17 +223,17 @@ mod tests {
 
     use super::*;
 
-    fn listed(root: &Path, only: Option<&[&str]>, left_out: &[&str]) -> Vec<String> {
-        let wanted = FileFilter {
-            only: only.map(|only| Patterns::parse(only).unwrap()),
-            left_out: Patterns::parse(left_out).unwrap(),
+    fn listed(root: &Path, include: Option<&[&str]>, exclude: &[&str]) -> Vec<String> {
+        let filter = FileFilter {
+            include: include.map(|include| Patterns::parse(include).unwrap()),
+            left_out: Patterns::parse(exclude).unwrap(),
         };
-        let found = Directory::Here(root.to_owned()).list_matching_files(&wanted).unwrap();
+        let found = Directory::Here(root.to_owned()).list_matching_files(&filter).unwrap();
         found.into_iter().map(|file| file.path).collect()
     }
 
     #[test]
-    fn directories_come_before_what_is_in_them_and_only_for_something() {
+    fn build_context_lists_parents_first_and_only_for_matching_files() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         for name in ["a/x/deep", "a/y", "a.txt", "b/x"] {
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_described_as_go_would() {
+    fn build_context_stats_use_go_file_modes() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         fs::write(root.join("a"), "four").unwrap();
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_made_file_that_has_changed_does_not_look_the_same() {
+    fn in_memory_context_file_stat_changes_with_content() {
         let listed = |text: &str| {
             let files = BTreeMap::from([("Dockerfile".to_owned(), text.as_bytes().to_vec())]);
             Directory::Made(files).list_matching_files(&FileFilter::default()).unwrap()

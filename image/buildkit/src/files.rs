@@ -32,22 +32,22 @@ impl FileSync for FileSyncService {
     type TarStreamStream = BoxStream<'static, Result<Packet, Status>>;
 
     async fn diff_copy(&self, request: Request<Streaming<Packet>>) -> Result<Response<Self::DiffCopyStream>, Status> {
-        let asked = SyncParams::from_metadata(request.metadata());
-        let Some(directory) = self.0.get(&asked.directory).cloned() else {
-            return Err(Status::not_found(format!("the build has no directory {:?}", asked.directory)));
+        let params = SyncParams::from_metadata(request.metadata());
+        let Some(directory) = self.0.get(&params.directory).cloned() else {
+            return Err(Status::not_found(format!("the build has no directory {:?}", params.directory)));
         };
         let requests = request.into_inner();
         Ok(Response::new(create_response_stream(|sender| async move {
             let listed = directory.clone();
-            let files = run_blocking(move || listed.list_matching_files(&asked.to_filter(&listed)?))
+            let files = run_blocking(move || listed.list_matching_files(&params.to_filter(&listed)?))
                 .await
                 .map_err(|error| to_grpc_status(&error))?;
             // One request per file, plus the end marker.
-            let (hearing, heard) = mpsc::channel(files.len() + 1);
+            let (request_tx, request_rx) = mpsc::channel(files.len() + 1);
             // Cancel safe: when either has ended, the other has nothing left to do.
             tokio::select! {
-                shared = serve_files(directory, files, heard, sender) => shared,
-                lost = receive_file_requests(requests, hearing) => Err(lost),
+                shared = serve_files(directory, files, request_rx, sender) => shared,
+                lost = receive_file_requests(requests, request_tx) => Err(lost),
             }
         })))
     }
@@ -63,24 +63,24 @@ impl FileSync for FileSyncService {
 /// Reads requests as they arrive, so that few queue up in the connection. Each is a file index, or `None` for the end.
 async fn receive_file_requests(
     mut requests: impl Stream<Item = Result<Packet, Status>> + Unpin,
-    hearing: mpsc::Sender<Option<u32>>,
+    request_tx: mpsc::Sender<Option<u32>>,
 ) -> Status {
     while let Some(request) = requests.next().await {
         let packet = match request {
             Ok(packet) => packet,
             Err(status) => return status,
         };
-        let wanted = match packet.r#type() {
+        let file_id = match packet.r#type() {
             PacketType::PacketReq => Some(packet.id),
             PacketType::PacketFin => None,
             PacketType::PacketErr => return Status::aborted(String::from_utf8_lossy(&packet.data)),
             PacketType::PacketStat | PacketType::PacketData => continue,
         };
-        if let Err(TrySendError::Full(_)) = hearing.try_send(wanted) {
+        if let Err(TrySendError::Full(_)) = request_tx.try_send(file_id) {
             return Status::resource_exhausted("BuildKit requested more files than the build context has");
         }
     }
-    drop(hearing);
+    drop(request_tx);
     pending().await
 }
 
@@ -95,8 +95,8 @@ async fn serve_files(
         send_packet(&sender, PacketType::PacketStat, Some(file.clone())).await?;
     }
     send_packet(&sender, PacketType::PacketStat, None).await?;
-    while let Some(wanted) = requests.recv().await {
-        let Some(id) = wanted else { return send_packet(&sender, PacketType::PacketFin, None).await };
+    while let Some(file_id) = requests.recv().await {
+        let Some(id) = file_id else { return send_packet(&sender, PacketType::PacketFin, None).await };
         let file = usize::try_from(id).ok().and_then(|at| files.get(at)).filter(|file| is_regular_file(file));
         let name = file
             .ok_or_else(|| {
@@ -133,7 +133,7 @@ fn send_file(directory: &Directory, name: &str, id: u32, sender: &mpsc::Sender<P
 #[derive(Debug, PartialEq, Eq)]
 struct SyncParams {
     directory: String,
-    only: Vec<String>,
+    include: Vec<String>,
     left_out: Vec<String>,
     /// Paths to send together with their symlink targets.
     followed: Vec<String>,
@@ -152,7 +152,7 @@ impl SyncParams {
         };
         Self {
             directory: values("dir-name").into_iter().next().unwrap_or_default(),
-            only: values("include-patterns"),
+            include: values("include-patterns"),
             left_out: values("exclude-patterns"),
             followed: values("followpaths"),
         }
@@ -163,12 +163,12 @@ impl SyncParams {
             let unclear = |error| Error::bad_argument(format!("invalid file pattern: {error}"));
             Patterns::parse(patterns).map_err(unclear)
         };
-        let mut only = self.only.clone();
+        let mut include = self.include.clone();
         if let Directory::Here(root) = directory {
-            only.extend(resolve_follow_paths(root, &self.followed).into_iter().flatten());
+            include.extend(resolve_follow_paths(root, &self.followed).into_iter().flatten());
         }
-        let only = (!only.is_empty()).then(|| read(&only)).transpose()?;
-        Ok(FileFilter { only, left_out: read(&self.left_out)? })
+        let include = (!include.is_empty()).then(|| read(&include)).transpose()?;
+        Ok(FileFilter { include, left_out: read(&self.left_out)? })
     }
 }
 
@@ -184,32 +184,32 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_what_files_hold_is_sent() {
+    async fn file_sync_serves_only_listed_regular_files() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("a"), "four").unwrap();
         symlink("/etc/passwd", directory.path().join("b")).unwrap();
-        let here = Directory::Here(directory.path().to_owned());
+        let context = Directory::Here(directory.path().to_owned());
         for (id, is_sent) in [(0, true), (1, false), (2, false)] {
-            let files = here.list_matching_files(&FileFilter::default()).unwrap();
-            let (hearing, heard) = mpsc::channel(2);
+            let files = context.list_matching_files(&FileFilter::default()).unwrap();
+            let (request_tx, request_rx) = mpsc::channel(2);
             let (sender, _receiver) = mpsc::channel(8);
-            hearing.try_send(Some(id)).unwrap();
-            hearing.try_send(None).unwrap();
-            assert_eq!(serve_files(here.clone(), files, heard, sender).await.is_ok(), is_sent, "{id}");
+            request_tx.try_send(Some(id)).unwrap();
+            request_tx.try_send(None).unwrap();
+            assert_eq!(serve_files(context.clone(), files, request_rx, sender).await.is_ok(), is_sent, "{id}");
         }
-        assert!(here.open("a").is_ok() && here.open("b").is_err());
+        assert!(context.open("a").is_ok() && context.open("b").is_err());
     }
 
     #[tokio::test]
-    async fn who_asks_for_more_than_there_is_is_not_heard_out() {
-        let (hearing, _heard) = mpsc::channel(1);
+    async fn file_sync_rejects_more_requests_than_files() {
+        let (request_tx, _request_rx) = mpsc::channel(1);
         let request = Packet { r#type: PacketType::PacketReq.into(), ..Packet::default() };
         let requests = stream::iter([Ok(request.clone()), Ok(request)]);
-        assert_eq!(receive_file_requests(requests, hearing).await.code(), Code::ResourceExhausted);
+        assert_eq!(receive_file_requests(requests, request_tx).await.code(), Code::ResourceExhausted);
     }
 
     #[test]
-    fn a_request_says_which_files_it_is_about() {
+    fn file_sync_params_are_parsed_from_grpc_metadata() {
         let mut metadata = MetadataMap::new();
         for (key, value) in [
             ("dir-name", "context"),
@@ -220,14 +220,14 @@ mod tests {
         ] {
             metadata.append(key, value.parse().unwrap());
         }
-        let asked = SyncParams::from_metadata(&metadata);
-        assert_eq!((asked.directory.as_str(), asked.only.len()), ("context", 0));
+        let params = SyncParams::from_metadata(&metadata);
+        assert_eq!((params.directory.as_str(), params.include.len()), ("context", 0));
         assert_eq!(
-            (asked.left_out.as_slice(), asked.followed.as_slice()),
+            (params.left_out.as_slice(), params.followed.as_slice()),
             (["*.log".to_owned(), "a b".to_owned()].as_slice(), ["ü x".to_owned()].as_slice())
         );
-        let made = Directory::Made(BTreeMap::from([("Dockerfile".to_owned(), b"FROM scratch".to_vec())]));
-        let found = made.list_matching_files(&asked.to_filter(&made).unwrap()).unwrap();
+        let in_memory = Directory::Made(BTreeMap::from([("Dockerfile".to_owned(), b"FROM scratch".to_vec())]));
+        let found = in_memory.list_matching_files(&params.to_filter(&in_memory).unwrap()).unwrap();
         assert_eq!((found[0].path.as_str(), found[0].size), ("Dockerfile", 12));
     }
 }

@@ -66,7 +66,7 @@ impl BuildInputs {
                 return Err(Error::bad_argument(format!("unable to prepare context: path {context:?} not found")));
             }
         }
-        request.values("build-context").try_for_each(|named| inputs.add_named_context(named))?;
+        request.values("build-context").try_for_each(|spec| inputs.add_named_context(spec))?;
         Ok(inputs)
     }
 
@@ -107,8 +107,8 @@ impl BuildInputs {
     }
 
     fn use_named_dockerfile(&mut self, context: &Path, file: &str) -> Result<()> {
-        let places = [PathBuf::from(file), context.join(file)];
-        let found = places.iter().find(|path| path.is_file());
+        let candidates = [PathBuf::from(file), context.join(file)];
+        let found = candidates.iter().find(|path| path.is_file());
         let found = found.ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}")))?;
         let name = found.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let mut files = BTreeMap::from([(name.clone(), fs::read(found).map_err(Error::file("read", found))?)]);
@@ -132,30 +132,30 @@ impl BuildInputs {
     }
 
     /// Adds a named context, given as `NAME=LOCATION`.
-    fn add_named_context(&mut self, named: &str) -> Result<()> {
-        let invalid = || Error::bad_argument(format!("invalid context value: {named}, expected key=value"));
-        let (name, place) = named.split_once('=').ok_or_else(invalid)?;
+    fn add_named_context(&mut self, spec: &str) -> Result<()> {
+        let invalid = || Error::bad_argument(format!("invalid context value: {spec}, expected key=value"));
+        let (name, location) = spec.split_once('=').ok_or_else(invalid)?;
         self.add_frontend_attribute("frontend.caps", "moby.buildkit.frontend.contexts+forward");
-        if is_remote_context(place) {
-            self.add_frontend_attribute(format!("context:{name}"), place);
+        if is_remote_context(location) {
+            self.add_frontend_attribute(format!("context:{name}"), location);
             return Ok(());
         }
-        if !Path::new(place).is_dir() {
+        if !Path::new(location).is_dir() {
             return Err(Error::bad_argument(format!(
-                "failed to get build context {name}: there is no directory {place}"
+                "failed to get build context {name}: there is no directory {location}"
             )));
         }
         // The prefix avoids a clash with the names of the build's own directories.
         let key = format!("named-{name}");
         self.add_frontend_attribute(format!("context:{name}"), format!("local:{key}"));
-        self.directories.insert(key, Directory::Here(place.into()));
+        self.directories.insert(key, Directory::Here(location.into()));
         Ok(())
     }
 }
 
 /// Whether BuildKit fetches the context itself: a file URL, a repository URL or an image.
-fn is_remote_context(place: &str) -> bool {
-    place.contains("://") || ["git@", "github.com/", "target:"].iter().any(|beginning| place.starts_with(beginning))
+fn is_remote_context(location: &str) -> bool {
+    location.contains("://") || ["git@", "github.com/", "target:"].iter().any(|prefix| location.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dockerfile_is_found_wherever_it_is() {
+    fn dockerfile_is_read_from_context_file_option_or_stdin() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
         fs::write(directory.path().join("Containerfile"), "FROM a").unwrap();
@@ -191,10 +191,10 @@ mod tests {
         assert_eq!(dockerfile(&inputs(path, &[], b"").unwrap()), "FROM a");
         fs::write(directory.path().join("sub/other.dockerignore"), "*").unwrap();
         fs::write(directory.path().join("sub/secret"), "x").unwrap();
-        let named = inputs(path, &[("file", "sub/other")], b"").unwrap();
-        let sent = named.directories[DOCKERFILE].list_matching_files(&FileFilter::default()).unwrap();
+        let explicit = inputs(path, &[("file", "sub/other")], b"").unwrap();
+        let sent = explicit.directories[DOCKERFILE].list_matching_files(&FileFilter::default()).unwrap();
         assert_eq!(sent.iter().map(|file| file.path.as_str()).collect::<Vec<_>>(), ["other", "other.dockerignore"]);
-        assert_eq!(dockerfile(&named), "FROM b");
+        assert_eq!(dockerfile(&explicit), "FROM b");
         assert_eq!(dockerfile(&inputs(path, &[("file", "-")], b"FROM c").unwrap()), "FROM c");
         let piped = inputs("-", &[], b"FROM d").unwrap();
         assert_eq!((dockerfile(&piped).as_str(), piped.upload.is_none()), ("FROM d", true));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_elsewhere_or_comes_as_an_archive_is_not_looked_at_here() {
+    fn archive_remote_and_named_build_contexts_are_passed_to_buildkit() {
         let archive = inputs("-", &[("file", "x/Dockerfile")], b"\x1f\x8b rest").unwrap();
         assert_eq!((told(&archive, CONTEXT).as_deref(), archive.directories.len()), (Some(UPLOAD), 0));
         let mut sent = Vec::new();
@@ -212,8 +212,8 @@ mod tests {
             inputs("https://example.org/x.git#main", &[("build-context", "base=docker-image://a")], b"").unwrap();
         assert_eq!(told(&remote, CONTEXT).as_deref(), Some("https://example.org/x.git#main"));
         assert_eq!(told(&remote, "context:base").as_deref(), Some("docker-image://a"));
-        let named = inputs("git@example.org:x", &[("build-context", "docs=/tmp")], b"").unwrap();
-        assert_eq!(told(&named, "context:docs").as_deref(), Some("local:named-docs"));
-        assert!(named.directories.contains_key("named-docs"));
+        let with_docs = inputs("git@example.org:x", &[("build-context", "docs=/tmp")], b"").unwrap();
+        assert_eq!(told(&with_docs, "context:docs").as_deref(), Some("local:named-docs"));
+        assert!(with_docs.directories.contains_key("named-docs"));
     }
 }

@@ -111,7 +111,7 @@ pub trait ImageLoader: std::fmt::Debug + Send + Sync + 'static {
 }
 
 impl BuildKit {
-    /// Builds an image with BuildKit and reports progress to `told`. Dropping the future cancels the build.
+    /// Builds an image with BuildKit and reports progress to `on_progress`. Dropping the future cancels the build.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if BuildKit is unreachable or disconnects, [`ErrorKind::BadArgument`] for a flag that
@@ -121,7 +121,7 @@ impl BuildKit {
         loader: impl ImageLoader,
         request: BuildImage,
         build: BuildSession,
-        told: &(dyn Fn(BuildProgress) + Sync),
+        on_progress: &(dyn Fn(BuildProgress) + Sync),
     ) -> Result<BuildResult> {
         let control = ControlClient::new(self.connect().await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let BuildSession { input, secrets, agents, credentials, cache_from, cache_to, output, target } = build;
@@ -130,11 +130,12 @@ impl BuildKit {
             Ok((request, inputs))
         })
         .await?;
-        let question = attributes::build_solve_request(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
+        let solve_request =
+            attributes::build_solve_request(&request, inputs.attributes, &output, [&cache_from, &cache_to])?;
         let export = Arc::new(ExportReceiver::new(
             Arc::new(loader),
             target,
-            attributes::parse_exported_image_names(&question.exporter_attrs_deprecated),
+            attributes::parse_exported_image_names(&solve_request.exporter_attrs_deprecated),
         ));
         let session = Session {
             id: random_id(),
@@ -146,54 +147,61 @@ impl BuildKit {
             credentials,
             export: export.clone(),
         };
-        let question = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..question };
-        // In its own task: BuildKit drops a session that does not respond, and `told` may be slow.
+        let solve_request = SolveRequest { r#ref: random_id(), session: session.id.clone(), ..solve_request };
+        // In its own task: BuildKit drops a session that does not respond, and `on_progress` may be slow.
         let mut serving = JoinSet::new();
         serving.spawn(session.serve_buildkit_calls(control.clone()));
-        // Cancel safe: without its session a build has no end, and without the build a session has none.
+        // Cancel safe: neither the build nor its session would finish without the other.
         let done = tokio::select! {
             biased;
-            done = run_solve_with_progress(control, question, told) => done,
+            done = run_solve_with_progress(control, solve_request, on_progress) => done,
             Some(lost) = serving.join_next() => {
                 lost.unwrap_or_else(|_| Err(Status::internal("the BuildKit session failed"))).map(|never| match never {})
             }
         };
-        let answer = done.map_err(|failure| {
-            told(BuildProgress { place: progress::dockerfile_excerpt_for_error(&failure), ..BuildProgress::default() });
+        let response = done.map_err(|failure| {
+            on_progress(BuildProgress {
+                place: progress::dockerfile_excerpt_for_error(&failure),
+                ..BuildProgress::default()
+            });
             to_build_error(&failure)
         })?;
-        Ok(BuildResult { image: export.loaded_image_id(), details: progress::decode_exporter_response(answer) })
+        Ok(BuildResult { image: export.loaded_image_id(), details: progress::decode_exporter_response(response) })
     }
 }
 
 /// Runs the solve request and reports progress; returns the exporter's response.
 async fn run_solve_with_progress(
     mut control: ControlClient<Channel>,
-    question: SolveRequest,
-    told: &(dyn Fn(BuildProgress) + Sync),
+    request: SolveRequest,
+    on_progress: &(dyn Fn(BuildProgress) + Sync),
 ) -> Result<HashMap<String, String>, Status> {
-    let mut following = pin!(stream_progress(control.clone(), question.r#ref.clone(), told));
-    let mut solving = pin!(control.solve(question));
-    let mut is_told = false;
+    let mut following = pin!(stream_progress(control.clone(), request.r#ref.clone(), on_progress));
+    let mut solving = pin!(control.solve(request));
+    let mut progress_done = false;
     let solved = loop {
-        // Cancel safe: both go on where they were.
+        // Cancel safe: both futures are pinned outside the loop and resume where they stopped.
         tokio::select! {
             solved = &mut solving => break solved,
-            () = &mut following, if !is_told => is_told = true,
+            () = &mut following, if !progress_done => progress_done = true,
         }
     };
-    if !is_told {
+    if !progress_done {
         timeout(FINAL_STATUS_TIMEOUT, following).await.ok();
     }
-    solved.map(|answer| answer.into_inner().exporter_response)
+    solved.map(|response| response.into_inner().exporter_response)
 }
 
-/// Streams progress to `told`. A failure here does not fail the build.
-async fn stream_progress(mut control: ControlClient<Channel>, build: String, told: &(dyn Fn(BuildProgress) + Sync)) {
-    let Ok(news) = control.status(StatusRequest { r#ref: build }).await else { return };
-    let mut news = news.into_inner();
-    while let Ok(Some(heard)) = news.message().await {
-        told(BuildProgress::from_status(heard));
+/// Streams progress to `on_progress`. A failure here does not fail the build.
+async fn stream_progress(
+    mut control: ControlClient<Channel>,
+    build: String,
+    on_progress: &(dyn Fn(BuildProgress) + Sync),
+) {
+    let Ok(updates) = control.status(StatusRequest { r#ref: build }).await else { return };
+    let mut updates = updates.into_inner();
+    while let Ok(Some(update)) = updates.message().await {
+        on_progress(BuildProgress::from_status(update));
         // Updates may arrive without pause, so yield to other tasks.
         yield_now().await;
     }

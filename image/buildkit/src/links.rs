@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_links_lead_to_is_sent_with_them() {
+    fn build_context_includes_targets_of_copied_symlinks() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         fs::create_dir_all(root.join("a/b")).unwrap();

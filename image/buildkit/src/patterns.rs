@@ -17,7 +17,7 @@ pub(crate) struct Patterns(Vec<Pattern>);
 struct Pattern {
     expression: Regex,
     /// The literal prefix before the first wildcard.
-    beginning: String,
+    prefix: String,
     is_exception: bool,
 }
 
@@ -33,10 +33,10 @@ impl Patterns {
 
     /// Whether the path or one of its parent directories matches.
     pub(crate) fn matches(&self, path: &str) -> bool {
-        self.0.iter().fold(false, |has, pattern| {
-            match pattern.is_exception == has && pattern.expression.is_match(path) {
-                true => !has,
-                false => has,
+        self.0.iter().fold(false, |matched, pattern| {
+            match pattern.is_exception == matched && pattern.expression.is_match(path) {
+                true => !matched,
+                false => matched,
             }
         })
     }
@@ -54,8 +54,8 @@ impl Patterns {
     fn any_prefix_overlaps_directory(&self, directory: &str, by_exceptions: bool) -> bool {
         let directory = format!("{directory}/");
         let patterns = self.0.iter().filter(|pattern| pattern.is_exception == by_exceptions);
-        let mut beginnings = patterns.map(|pattern| pattern.beginning.as_str());
-        beginnings.any(|beginning| beginning.starts_with(&directory) || directory.starts_with(beginning))
+        let mut prefixes = patterns.map(|pattern| pattern.prefix.as_str());
+        prefixes.any(|prefix| prefix.starts_with(&directory) || directory.starts_with(prefix))
     }
 }
 
@@ -63,8 +63,8 @@ impl Pattern {
     fn parse(text: &str) -> Result<Self, regex::Error> {
         let (text, is_exception) = text.strip_prefix('!').map_or((text, false), |text| (text, true));
         let text = clean_path(text);
-        let beginning = text.split(WILDCARDS).next().unwrap_or_default().to_owned();
-        Ok(Self { expression: Regex::new(&to_regex(&text))?, beginning, is_exception })
+        let prefix = text.split(WILDCARDS).next().unwrap_or_default().to_owned();
+        Ok(Self { expression: Regex::new(&to_regex(&text))?, prefix, is_exception })
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_docker_s() {
+    fn dockerignore_patterns_match_like_docker() {
         for (pattern, fit, unfit) in [
             ("a", ["a", "a/b"], ["b/a", "ab"]),
             ("/a/./b/", ["a/b", "a/b/c"], ["a", "b"]),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_pattern_that_fits_counts() {
+    fn last_matching_dockerignore_pattern_wins() {
         let patterns = Patterns::parse(&["docs", "", "!docs/api", "docs/api/old", "!*.md"]).unwrap();
         let left_out = ["docs/x", "docs/api/x", "docs/api/old/x", "x.md"].map(|path| patterns.matches(path));
         assert_eq!(left_out, [true, false, true, false]);

@@ -41,11 +41,11 @@ pub struct BuildStep {
     pub inputs: Vec<String>,
     /// Whether the result came from the cache.
     pub is_cached: bool,
-    /// When it began; a step may begin again.
+    /// When the step started; a step may restart.
     pub started: Option<Timestamp>,
-    /// When it ended.
+    /// When the step ended.
     pub completed: Option<Timestamp>,
-    /// Why it failed, if it has.
+    /// The error message, if the step failed.
     pub error: String,
 }
 
@@ -54,7 +54,7 @@ pub struct BuildStep {
 pub struct StepCount {
     /// The step.
     pub step: String,
-    /// What is counted.
+    /// The name of the counter.
     pub name: String,
     /// The current count.
     pub current: u64,
@@ -62,9 +62,9 @@ pub struct StepCount {
     pub total: u64,
     /// When it was reported.
     pub at: Option<Timestamp>,
-    /// When it began.
+    /// When the counted operation started.
     pub started: Option<Timestamp>,
-    /// When it was done.
+    /// When the counted operation completed.
     pub completed: Option<Timestamp>,
 }
 
@@ -75,16 +75,16 @@ pub struct StepOutput {
     pub step: String,
     /// When it was written.
     pub at: Option<Timestamp>,
-    /// The descriptor that it was written to.
+    /// The file descriptor that the output was written to.
     pub stream: i64,
     /// The output; not always whole lines.
     pub text: Vec<u8>,
 }
 
 impl BuildProgress {
-    pub(crate) fn from_status(told: StatusResponse) -> Self {
+    pub(crate) fn from_status(status: StatusResponse) -> Self {
         let count = |number: i64| u64::try_from(number).unwrap_or_default();
-        let steps = told.vertexes.into_iter().map(|step| BuildStep {
+        let steps = status.vertexes.into_iter().map(|step| BuildStep {
             id: step.digest,
             name: step.name,
             inputs: step.inputs,
@@ -93,7 +93,7 @@ impl BuildProgress {
             completed: to_timestamp(step.completed),
             error: step.error,
         });
-        let counts = told.statuses.into_iter().map(|counted| StepCount {
+        let counts = status.statuses.into_iter().map(|counted| StepCount {
             step: counted.vertex,
             name: counted.id,
             current: count(counted.current),
@@ -102,13 +102,13 @@ impl BuildProgress {
             started: to_timestamp(counted.started),
             completed: to_timestamp(counted.completed),
         });
-        let output = told.logs.into_iter().map(|said| StepOutput {
-            step: said.vertex,
-            at: to_timestamp(said.timestamp),
-            stream: said.stream,
-            text: said.msg,
+        let output = status.logs.into_iter().map(|log| StepOutput {
+            step: log.vertex,
+            at: to_timestamp(log.timestamp),
+            stream: log.stream,
+            text: log.msg,
         });
-        let warnings = told.warnings.into_iter();
+        let warnings = status.warnings.into_iter();
         let warnings = warnings.map(|warning| (warning.vertex, String::from_utf8_lossy(&warning.short).into_owned()));
         Self {
             steps: steps.collect(),
@@ -143,7 +143,7 @@ impl BuildProgress {
         });
         let warnings = self.warnings.iter();
         let warnings =
-            warnings.map(|(step, words)| json!({ "vertex": step, "level": 1, "short": STANDARD.encode(words) }));
+            warnings.map(|(step, message)| json!({ "vertex": step, "level": 1, "short": STANDARD.encode(message) }));
         remove_empty_json_fields(json!({
             "vertexes": steps.collect::<Vec<_>>(), "statuses": counts.collect::<Vec<_>>(),
             "logs": output.collect::<Vec<_>>(), "warnings": warnings.collect::<Vec<_>>(),
@@ -162,12 +162,12 @@ fn remove_empty_json_fields(mut object: Value) -> Value {
 }
 
 /// Decodes BuildKit's exporter response, in which some values are base64 JSON, to the form that Docker's clients write.
-pub(crate) fn decode_exporter_response(answer: HashMap<String, String>) -> Map<String, Value> {
+pub(crate) fn decode_exporter_response(response: HashMap<String, String>) -> Map<String, Value> {
     let read = |text: &str| {
         let value: Value = serde_json::from_slice(&STANDARD.decode(text).ok()?).ok()?;
         (value.is_object() || value.is_array()).then_some(value)
     };
-    answer.into_iter().map(|(key, text)| (key, read(&text).unwrap_or(Value::String(text)))).collect()
+    response.into_iter().map(|(key, text)| (key, read(&text).unwrap_or(Value::String(text)))).collect()
 }
 
 fn to_timestamp(time: Option<google::protobuf::Timestamp>) -> Option<Timestamp> {
@@ -203,7 +203,7 @@ struct Position {
 /// The Dockerfile lines that an error refers to, if it has a source location.
 pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
     let details = google::rpc::Status::decode(failure.details()).ok()?.details;
-    // The last one is the innermost.
+    // The last source location is the innermost.
     let mut sources = details.iter().rev().filter(|detail| detail.type_url == SOURCE_TYPE_URL);
     sources.find_map(|detail| format_dockerfile_excerpt(&serde_json::from_slice(&detail.value).ok()?))
 }
@@ -233,17 +233,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_told_in_buildkit_s_words() {
+    fn build_progress_json_uses_buildkit_format() {
         let step =
             BuildStep { id: "sha256:a".to_owned(), started: Some(Timestamp::UNIX_EPOCH), ..BuildStep::default() };
         let output =
             StepOutput { step: "sha256:a".to_owned(), stream: 1, text: b"hi".to_vec(), ..StepOutput::default() };
-        let news = BuildProgress { steps: vec![step], output: vec![output], ..BuildProgress::default() };
+        let progress = BuildProgress { steps: vec![step], output: vec![output], ..BuildProgress::default() };
         let expected = serde_json::json!({
             "vertexes": [{"digest": "sha256:a", "started": "1970-01-01T00:00:00Z"}],
             "logs": [{"vertex": "sha256:a", "stream": 1, "data": "aGk="}],
         });
-        assert_eq!(news.to_json(), expected);
+        assert_eq!(progress.to_json(), expected);
         let digest = ("containerimage.digest".to_owned(), "sha256:b".to_owned());
         let descriptor = ("containerimage.descriptor".to_owned(), STANDARD.encode(r#"{"size":1}"#));
         let expected =
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_shows_the_lines_that_it_is_about() {
+    fn build_error_shows_failing_dockerfile_lines() {
         let data = STANDARD.encode("FROM a\n\nRUN b\nRUN c\n\n\nRUN d\n");
         let source = serde_json::json!({
             "info": {"filename": "Dockerfile", "data": data, "language": "Dockerfile"},
@@ -264,10 +264,10 @@ mod tests {
         let details = google::rpc::Status { details: vec![other, detail], ..Default::default() };
         let status = Status::with_details(Code::Unknown, "exit code: 1", details.encode_to_vec().into());
         let rule = "-".repeat(20);
-        let shown = format!(
+        let expected = format!(
             "Dockerfile:4\n{rule}\n   2 |     \n   3 |     RUN b\n   4 | >>> RUN c\n   5 |     \n   6 |     \n{rule}\n"
         );
-        assert_eq!(dockerfile_excerpt_for_error(&status), Some(shown));
+        assert_eq!(dockerfile_excerpt_for_error(&status), Some(expected));
         assert_eq!(dockerfile_excerpt_for_error(&Status::unknown("no")), None);
     }
 }

@@ -61,14 +61,14 @@ type PendingExports = HashMap<(String, usize), Weak<ExportReceiver>>;
 pub struct BuildRelay {
     loader: Arc<dyn ImageLoader>,
     server: Option<BuildKit>,
-    awaited: Arc<Mutex<PendingExports>>,
+    pending_exports: Arc<Mutex<PendingExports>>,
 }
 
 impl BuildRelay {
     /// Creates a relay to `server`.
     #[must_use]
     pub fn new(loader: impl ImageLoader, server: Option<BuildKit>) -> Self {
-        Self { loader: Arc::new(loader), server, awaited: Arc::default() }
+        Self { loader: Arc::new(loader), server, pending_exports: Arc::default() }
     }
 
     /// The BuildKit that clients are proxied to.
@@ -111,15 +111,15 @@ impl BuildRelay {
     }
 
     /// Registers the images that a build will export, until the returned values are dropped.
-    fn register_exports(&self, question: &RewrittenSolve) -> Vec<Arc<ExportReceiver>> {
-        let mut awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
-        awaited.retain(|_, export| export.strong_count() > 0);
+    fn register_exports(&self, solve: &RewrittenSolve) -> Vec<Arc<ExportReceiver>> {
+        let mut pending_exports = self.pending_exports.lock().unwrap_or_else(PoisonError::into_inner);
+        pending_exports.retain(|_, export| export.strong_count() > 0);
         let take = |(number, names): &(usize, Vec<Reference>)| {
             let export = Arc::new(ExportReceiver::new(self.loader.clone(), BuildTarget::Images, names.clone()));
-            awaited.insert((question.session.clone(), *number), Arc::downgrade(&export));
+            pending_exports.insert((solve.session.clone(), *number), Arc::downgrade(&export));
             export
         };
-        question.images.iter().map(take).collect()
+        solve.images.iter().map(take).collect()
     }
 }
 
@@ -134,12 +134,12 @@ impl RelayConnection {
     async fn serve_grpc(self, request: HttpRequest) -> Result<HttpResponse, Infallible> {
         Ok(match request.uri().path() {
             SOLVE_PATH => {
-                let solve = service_fn(move |question| self.clone().proxy_solve_request(question));
+                let solve = service_fn(move |solve_request| self.clone().proxy_solve_request(solve_request));
                 let mut call = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 call.unary(solve, request).await
             }
             SESSION_PATH => {
-                let attend = service_fn(move |said| self.clone().proxy_session_over_grpc(said));
+                let attend = service_fn(move |session_request| self.clone().proxy_session_over_grpc(session_request));
                 let mut call = tonic::server::Grpc::new(ProstCodec::<BytesMessage, BytesMessage>::default());
                 call.streaming(attend, request).await
             }
@@ -147,32 +147,32 @@ impl RelayConnection {
         })
     }
 
-    async fn proxy_solve_request(self, asked: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Status> {
-        let (metadata, extensions, message) = asked.into_parts();
-        let question = RewrittenSolve::rewrite_daemon_exports(message)
+    async fn proxy_solve_request(self, incoming: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, Status> {
+        let (metadata, extensions, message) = incoming.into_parts();
+        let solve = RewrittenSolve::rewrite_daemon_exports(message)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let exports = self.relay.register_exports(&question);
+        let exports = self.relay.register_exports(&solve);
         let mut control = tonic::client::Grpc::new(self.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         control.ready().await.map_err(|error| connection_lost_status(&error))?;
-        let request = Request::from_parts(metadata, extensions, question.message);
-        let mut answer = control.unary(request, PathAndQuery::from_static(SOLVE_PATH), RawCodec).await?;
+        let request = Request::from_parts(metadata, extensions, solve.message);
+        let mut response = control.unary(request, PathAndQuery::from_static(SOLVE_PATH), RawCodec).await?;
         if let Some(image) = exports.iter().find_map(|export| export.loaded_image_id()) {
-            answer.get_mut().extend(encode_image_id(image));
+            response.get_mut().extend(encode_image_id(image));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Proxies a session that is tunnelled in the messages of the client's gRPC call.
     async fn proxy_session_over_grpc(
         self,
-        said: Request<Streaming<BytesMessage>>,
+        incoming: Request<Streaming<BytesMessage>>,
     ) -> Result<Response<BoxStream<'static, Result<BytesMessage, Status>>>, Status> {
-        let (metadata, _, said) = said.into_parts();
-        let (near, far) = duplex(TUNNEL_BUFFER_BYTES);
-        let client = join(messages_to_byte_reader(said, |part| part.data), near);
+        let (metadata, _, incoming) = incoming.into_parts();
+        let (proxy_end, client_end) = duplex(TUNNEL_BUFFER_BYTES);
+        let client = join(messages_to_byte_reader(incoming, |part| part.data), proxy_end);
         let attending = async move { self.proxy_session(&metadata.into_headers(), client).await };
         let failure = stream::once(attending).filter_map(|ended| ready(ended.err().map(Err)));
-        Ok(Response::new(stream::select(to_message_stream(far).map(Ok), failure).boxed()))
+        Ok(Response::new(stream::select(to_message_stream(client_end).map(Ok), failure).boxed()))
     }
 
     async fn proxy_session(
@@ -186,8 +186,8 @@ impl RelayConnection {
         http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
         let (client, connection) =
             http.handshake(TokioIo::new(client)).await.map_err(|error| connection_lost_status(&error))?;
-        let attended = SessionProxy { awaited: self.relay.awaited, session, client };
-        let serve = |far| serve_http2(far, move |request| attended.clone().serve_grpc(request));
+        let proxy = SessionProxy { pending_exports: self.relay.pending_exports, session, client };
+        let serve = |tunnel| serve_http2(tunnel, move |request| proxy.clone().serve_grpc(request));
         // Cancel safe: once either side has disconnected, the other is useless.
         tokio::select! {
             ended = open_session(ControlClient::new(self.channel), introduction, serve) => ended.map(drop),
@@ -199,7 +199,7 @@ impl RelayConnection {
 /// Proxies BuildKit's session calls to a client.
 #[derive(Clone)]
 struct SessionProxy {
-    awaited: Arc<Mutex<PendingExports>>,
+    pending_exports: Arc<Mutex<PendingExports>>,
     session: String,
     client: SendRequest<Body>,
 }
@@ -220,45 +220,45 @@ impl SessionProxy {
         if request.uri().path() != EXPORT_PATH {
             return None;
         }
-        // Releases before 0.13 have one result, and no number for it.
+        // BuildKit before 0.13 supports a single exporter and sends no exporter ID.
         let number = request.headers().get(EXPORTER_ID_HEADER).and_then(|number| number.to_str().ok()?.parse().ok());
-        let awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
-        awaited.get(&(self.session.clone(), number.unwrap_or_default()))?.upgrade()
+        let pending_exports = self.pending_exports.lock().unwrap_or_else(PoisonError::into_inner);
+        pending_exports.get(&(self.session.clone(), number.unwrap_or_default()))?.upgrade()
     }
 }
 
 /// The metadata that announces a session to BuildKit. It always offers the export method, even if the client does not.
 fn build_session_metadata(headers: &HeaderMap) -> MetadataMap {
-    let is_about = |name: &str| SESSION_HEADER_PREFIXES.iter().any(|beginning| name.starts_with(beginning));
-    let said = headers.iter().filter(|(name, _)| is_about(name.as_str()));
-    let mut said: HeaderMap = said.map(|(name, value)| (name.clone(), value.clone())).collect();
-    said.append(SESSION_METHOD_HEADER, HeaderValue::from_static(EXPORT_PATH));
-    MetadataMap::from_headers(said)
+    let is_session_header = |name: &str| SESSION_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    let forwarded = headers.iter().filter(|(name, _)| is_session_header(name.as_str()));
+    let mut forwarded: HeaderMap = forwarded.map(|(name, value)| (name.clone(), value.clone())).collect();
+    forwarded.append(SESSION_METHOD_HEADER, HeaderValue::from_static(EXPORT_PATH));
+    MetadataMap::from_headers(forwarded)
 }
 
 /// Serves HTTP/2 requests on a connection until the peer disconnects.
 async fn serve_http2<F>(
     connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    answer: impl Fn(HttpRequest) -> F + Send,
+    handler: impl Fn(HttpRequest) -> F + Send,
 ) where
     F: Future<Output = Result<HttpResponse, Infallible>> + Send + 'static,
 {
     let mut http = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     http.initial_connection_window_size(HTTP2_WINDOW_SIZE).max_header_list_size(HEADER_BYTES_MAX);
-    let service = hyper::service::service_fn(answer);
+    let service = hyper::service::service_fn(handler);
     if let Err(error) = http.serve_connection(TokioIo::new(connection), service).await {
         tracing::debug!(%error, "a build connection closed with an error");
     }
 }
 
 /// Converts the response of a proxied call.
-fn to_proxied_response<B, E>(answer: Result<hyper::Response<B>, E>) -> HttpResponse
+fn to_proxied_response<B, E>(response: Result<hyper::Response<B>, E>) -> HttpResponse
 where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     E: std::error::Error + 'static,
 {
-    answer.map_or_else(|error| connection_lost_status(&error).into_http(), |answer| answer.map(Body::new))
+    response.map_or_else(|error| connection_lost_status(&error).into_http(), |response| response.map(Body::new))
 }
 
 fn connection_lost_status(error: &(dyn std::error::Error + 'static)) -> Status {
@@ -284,11 +284,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_asks_where_there_is_no_buildkit_is_told_what_to_set() {
-        let (near, far) = duplex(TUNNEL_BUFFER_BYTES);
-        let asked = async {
+    async fn grpc_error_without_buildkit_suggests_setting_buildkit_host() {
+        let (server_end, client_end) = duplex(TUNNEL_BUFFER_BYTES);
+        let call = async {
             let http = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
-            let (mut client, connection) = http.handshake(TokioIo::new(far)).await.unwrap();
+            let (mut client, connection) = http.handshake(TokioIo::new(client_end)).await.unwrap();
             let request = hyper::Request::post("http://docker/moby.buildkit.v1.Control/ListWorkers");
             tokio::select! {
                 answer = client.send_request(request.body(Body::empty()).unwrap()) => {
@@ -298,38 +298,41 @@ mod tests {
             }
         };
         let refused = tokio::select! {
-            refused = asked => refused,
-            () = relay().serve_grpc(near) => unreachable!("the client is still there"),
+            refused = call => refused,
+            () = relay().serve_grpc(server_end) => unreachable!("the client is still there"),
         };
         assert!(refused.message().contains("set BUILDKIT_HOST"), "{refused}");
     }
 
     #[test]
-    fn buildkit_hears_of_a_session_what_the_client_says_and_that_images_can_be_brought() {
-        let said = [
+    fn buildkit_session_metadata_keeps_session_headers_and_adds_export_method() {
+        let headers = [
             ("host", "docker"),
             (SESSION_ID_HEADER, "a"),
             (SESSION_METHOD_HEADER, "/b"),
             (SESSION_METHOD_HEADER, "/c"),
         ];
-        let said = said.map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value)));
-        let told = build_session_metadata(&HeaderMap::from_iter(said)).into_headers();
-        assert_eq!((told.get(SESSION_ID_HEADER).unwrap(), told.get("host")), (&HeaderValue::from_static("a"), None));
-        assert_eq!(told.get_all(SESSION_METHOD_HEADER).iter().collect::<Vec<_>>(), ["/b", "/c", EXPORT_PATH]);
+        let headers = headers.map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value)));
+        let forwarded = build_session_metadata(&HeaderMap::from_iter(headers)).into_headers();
+        assert_eq!(
+            (forwarded.get(SESSION_ID_HEADER).unwrap(), forwarded.get("host")),
+            (&HeaderValue::from_static("a"), None)
+        );
+        assert_eq!(forwarded.get_all(SESSION_METHOD_HEADER).iter().collect::<Vec<_>>(), ["/b", "/c", EXPORT_PATH]);
     }
 
     #[test]
-    fn images_are_awaited_while_their_build_goes_on() {
+    fn buildkit_exports_are_pending_only_during_their_build() {
         let relay = relay();
         let images = vec![(1, Vec::new())];
-        let question = RewrittenSolve { message: Vec::new(), session: "a".to_owned(), images };
-        let awaits = |relay: &BuildRelay| {
-            let awaited = relay.awaited.lock().unwrap();
-            awaited.get(&("a".to_owned(), 1)).is_some_and(|export| export.upgrade().is_some())
+        let solve = RewrittenSolve { message: Vec::new(), session: "a".to_owned(), images };
+        let is_pending = |relay: &BuildRelay| {
+            let pending_exports = relay.pending_exports.lock().unwrap();
+            pending_exports.get(&("a".to_owned(), 1)).is_some_and(|export| export.upgrade().is_some())
         };
-        let exports = relay.register_exports(&question);
-        assert!(awaits(&relay));
+        let exports = relay.register_exports(&solve);
+        assert!(is_pending(&relay));
         drop(exports);
-        assert!(!awaits(&relay));
+        assert!(!is_pending(&relay));
     }
 }

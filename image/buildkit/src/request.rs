@@ -61,12 +61,12 @@ impl BuildImage {
     /// The text of the Dockerfile, if it is a regular file on this machine.
     pub fn read_dockerfile(&self) -> Option<String> {
         let context = Path::new(&self.context);
-        let mut places: Vec<PathBuf> =
+        let mut candidates: Vec<PathBuf> =
             self.values("file").flat_map(|file| [PathBuf::from(file), context.join(file)]).collect();
-        if places.is_empty() {
-            places.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
+        if candidates.is_empty() {
+            candidates.extend(["Containerfile", "Dockerfile"].map(|name| context.join(name)));
         }
-        // A pipe can be read once, which is for buildah to do.
-        places.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok())
+        // Skip pipes: they can be read only once, and buildah must read them.
+        candidates.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok())
     }
 }

@@ -67,9 +67,9 @@ impl BuildKit {
         let missing = || Error::bad_argument(format!("{} has neither ca.pem nor ca.crt", directory.display()));
         let authority = read_first_existing_file(directory, ["ca.pem", "ca.crt"])?.ok_or_else(missing)?;
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authority));
-        let own =
+        let client_files =
             [["cert.pem", "tls.crt"], ["key.pem", "tls.key"]].map(|names| read_first_existing_file(directory, names));
-        let [certificate, key] = own;
+        let [certificate, key] = client_files;
         if let (Some(certificate), Some(key)) = (certificate?, key?) {
             tls = tls.identity(Identity::from_pem(certificate, key));
         }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_a_socket_s_or_a_server_s() {
+    fn buildkit_address_must_be_unix_or_tcp_and_tls_needs_a_ca() {
         for address in ["unix:///run/buildkit/buildkitd.sock", "tcp://build.example:1234", "tcp://[::1]:1234"] {
             BuildKit { address: address.to_owned(), ..BuildKit::default() }.build_grpc_endpoint().unwrap();
         }

@@ -50,7 +50,7 @@ impl fmt::Debug for BuildSecret {
     }
 }
 
-/// The user's credentials. BuildKit gets its tokens with them by itself.
+/// The user's credentials. BuildKit uses them to fetch registry tokens itself.
 #[derive(Debug)]
 pub(crate) struct AuthService(pub CredentialFiles);
 
@@ -61,13 +61,13 @@ impl Auth for AuthService {
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
         let found =
             run_blocking(move || Ok(files.find(&registry, "")?)).await.map_err(|error| to_grpc_status(&error))?;
-        if let Some(trouble) = found.trouble {
-            tracing::warn!(trouble, "cannot get registry credentials for BuildKit");
+        if let Some(helper_error) = found.trouble {
+            tracing::warn!(trouble = helper_error, "cannot get registry credentials for BuildKit");
         }
-        let known = found.credentials.unwrap_or_default();
-        Ok(Response::new(match known.identity_token {
+        let stored = found.credentials.unwrap_or_default();
+        Ok(Response::new(match stored.identity_token {
             Some(secret) => CredentialsResponse { username: String::new(), secret },
-            None => CredentialsResponse { username: known.username, secret: known.password },
+            None => CredentialsResponse { username: stored.username, secret: stored.password },
         }))
     }
 
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn credentials_are_those_of_the_registry_that_is_asked() {
+    async fn buildkit_gets_credentials_of_the_requested_registry() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
         let text =
@@ -173,27 +173,30 @@ mod tests {
         let accounts = AuthService(CredentialFiles::new(vec![path]));
         for (host, username, secret) in [(DOCKER_HUB, "a", "b"), ("r.example", "", "t"), ("other.example", "", "")] {
             let request = Request::new(CredentialsRequest { host: host.to_owned() });
-            let answer = accounts.credentials(request).await.unwrap().into_inner();
-            assert_eq!((answer.username.as_str(), answer.secret.as_str()), (username, secret), "{host}");
+            let response = accounts.credentials(request).await.unwrap().into_inner();
+            assert_eq!((response.username.as_str(), response.secret.as_str()), (username, secret), "{host}");
         }
     }
 
     #[tokio::test]
-    async fn a_secret_is_told_when_it_is_asked_for_and_shown_by_nothing() {
+    async fn build_secret_is_read_on_request_and_hidden_from_debug_output() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
-        let known = SecretService(BTreeMap::from([
+        let service = SecretService(BTreeMap::from([
             ("value".to_owned(), BuildSecret::Value(b"quiet".to_vec())),
             ("file".to_owned(), BuildSecret::File(path.clone())),
         ]));
-        assert!(!format!("{known:?}").contains("quiet") && !format!("{known:?}").contains("113"));
-        let ask = async |id: &str| {
+        assert!(!format!("{service:?}").contains("quiet") && !format!("{service:?}").contains("113"));
+        let fetch = async |id: &str| {
             let request = GetSecretRequest { id: id.to_owned(), ..GetSecretRequest::default() };
-            known.get_secret(Request::new(request)).await.map(|answer| answer.into_inner().data)
+            service.get_secret(Request::new(request)).await.map(|response| response.into_inner().data)
         };
-        assert!(ask("file").await.unwrap_err().message().contains(path.to_str().unwrap()));
+        assert!(fetch("file").await.unwrap_err().message().contains(path.to_str().unwrap()));
         fs::write(&path, "loud").unwrap();
-        assert_eq!((ask("value").await.unwrap(), ask("file").await.unwrap()), (b"quiet".to_vec(), b"loud".to_vec()));
-        assert_eq!(ask("other").await.unwrap_err().code(), tonic::Code::NotFound);
+        assert_eq!(
+            (fetch("value").await.unwrap(), fetch("file").await.unwrap()),
+            (b"quiet".to_vec(), b"loud".to_vec())
+        );
+        assert_eq!(fetch("other").await.unwrap_err().code(), tonic::Code::NotFound);
     }
 }

@@ -37,7 +37,7 @@ pub(crate) const TUNNEL_BUFFER_BYTES: usize = 256 << 10;
 /// The headers that announce a session: its id, and each method that it offers.
 pub(crate) const SESSION_ID_HEADER: &str = "x-docker-expose-session-uuid";
 pub(crate) const SESSION_METHOD_HEADER: &str = "x-docker-expose-session-grpc-method";
-/// The calls that BuildKit may make: it makes no other.
+/// The gRPC methods advertised to BuildKit, which calls no others.
 const OFFERED_METHODS: [(&str, &str); 8] = [
     (auth_server::SERVICE_NAME, "Credentials"),
     (file_send_server::SERVICE_NAME, "DiffCopy"),
@@ -80,7 +80,7 @@ impl Session {
             .add_service(FileSyncServer::new(FileSyncService(self.directories)))
             .add_service(FileSendServer::new(ExportService(self.export)).max_decoding_message_size(MESSAGE_BYTES_MAX));
         let serve =
-            |far| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(far)]).chain(stream::pending()));
+            |tunnel| services.serve_with_incoming(stream::iter([Ok::<_, io::Error>(tunnel)]).chain(stream::pending()));
         open_session(control, introduction, serve).await
     }
 
@@ -109,14 +109,14 @@ pub(crate) async fn open_session<S: Future>(
     introduction: MetadataMap,
     serve: impl FnOnce(DuplexStream) -> S,
 ) -> Result<Infallible, Status> {
-    let (near, far) = duplex(TUNNEL_BUFFER_BYTES);
-    let (said, mut heard) = split(near);
-    let request = Request::from_parts(introduction, Extensions::default(), to_message_stream(said));
+    let (stream_end, server_end) = duplex(TUNNEL_BUFFER_BYTES);
+    let (reader, mut writer) = split(stream_end);
+    let request = Request::from_parts(introduction, Extensions::default(), to_message_stream(reader));
     let mut calls = messages_to_byte_reader(control.session(request).await?.into_inner(), |part| part.data);
     // Cancel safe: once either side has ended, the other is useless.
     tokio::select! {
-        _ = serve(far) => {}
-        _ = copy(&mut calls, &mut heard) => {}
+        _ = serve(server_end) => {}
+        _ = copy(&mut calls, &mut writer) => {}
     }
     Err(Status::unavailable("BuildKit has ended the session"))
 }

@@ -42,10 +42,10 @@ impl RewrittenSolve {
     /// # Errors
     /// The message cannot be decoded.
     pub(crate) fn rewrite_daemon_exports(message: Vec<u8>) -> Result<Self, DecodeError> {
-        let asked = SolveRequest::decode(message.as_slice())?;
-        let mut results = asked.exporters;
-        if results.is_empty() && !asked.exporter_deprecated.is_empty() {
-            results.push(Exporter { r#type: asked.exporter_deprecated, attrs: asked.exporter_attrs_deprecated });
+        let request = SolveRequest::decode(message.as_slice())?;
+        let mut results = request.exporters;
+        if results.is_empty() && !request.exporter_deprecated.is_empty() {
+            results.push(Exporter { r#type: request.exporter_deprecated, attrs: request.exporter_attrs_deprecated });
         }
         let mut images = Vec::new();
         for (number, result) in results.iter_mut().enumerate() {
@@ -59,37 +59,37 @@ impl RewrittenSolve {
             true => message,
             false => replace_exporters(&message, results)?,
         };
-        Ok(Self { message, session: asked.session, images })
+        Ok(Self { message, session: request.session, images })
     }
 }
 
 fn replace_exporters(message: &[u8], results: Vec<Exporter>) -> Result<Vec<u8>, DecodeError> {
-    // Releases before 0.13 know one result.
-    let only = results.first().cloned().unwrap_or_default();
-    let said = SolveRequest {
-        exporter_deprecated: only.r#type,
-        exporter_attrs_deprecated: only.attrs,
+    // BuildKit before 0.13 supports a single exporter.
+    let first_exporter = results.first().cloned().unwrap_or_default();
+    let replacement = SolveRequest {
+        exporter_deprecated: first_exporter.r#type,
+        exporter_attrs_deprecated: first_exporter.attrs,
         exporters: results,
         ..SolveRequest::default()
     };
     let mut message = strip_protobuf_fields(message, &EXPORTER_FIELDS)?;
-    message.extend(said.encode_to_vec());
+    message.extend(replacement.encode_to_vec());
     Ok(message)
 }
 
 /// Copies an encoded message without the given fields.
 fn strip_protobuf_fields(mut message: &[u8], fields: &[u32]) -> Result<Vec<u8>, DecodeError> {
-    let mut kept = Vec::with_capacity(message.len());
+    let mut stripped = Vec::with_capacity(message.len());
     while !message.is_empty() {
         let mut after = message;
         let (field, kind) = decode_key(&mut after)?;
         skip_field(kind, field, &mut after, DecodeContext::default())?;
         if !fields.contains(&field) {
-            kept.extend_from_slice(&message[..message.len() - after.len()]);
+            stripped.extend_from_slice(&message[..message.len() - after.len()]);
         }
         message = after;
     }
-    Ok(kept)
+    Ok(stripped)
 }
 
 /// Bytes to append to BuildKit's response to a [`RewrittenSolve`]. They override the image's digests with the local id, which
@@ -144,7 +144,7 @@ impl Decoder for RawCodec {
 mod tests {
     use super::*;
 
-    /// A field that nobody knows yet.
+    /// An unknown protobuf field, as a future client might send.
     const NEWS: &[u8] = b"\xa2\x06\x03new";
 
     fn result(kind: &str, attributes: &[(&str, &str)]) -> Exporter {
@@ -152,64 +152,64 @@ mod tests {
         Exporter { r#type: kind.to_owned(), attrs }
     }
 
-    /// As clients send it: the first result also in the words of old.
+    /// Encodes a solve request as clients do, repeating the first exporter in the deprecated fields.
     fn asked(results: &[Exporter]) -> Vec<u8> {
         let first = results[0].clone();
-        let question = SolveRequest {
+        let request = SolveRequest {
             session: "s".to_owned(),
             exporter_deprecated: first.r#type,
             exporter_attrs_deprecated: first.attrs,
             exporters: results.to_vec(),
             ..SolveRequest::default()
         };
-        [question.encode_to_vec(), NEWS.to_vec()].concat()
+        [request.encode_to_vec(), NEWS.to_vec()].concat()
     }
 
     #[test]
-    fn images_for_the_daemon_come_as_archives() {
-        let here = result("moby", &[("name", "app,r.example/app:1")]);
-        let question = RewrittenSolve::rewrite_daemon_exports(asked(&[result("local", &[]), here.clone()])).unwrap();
+    fn solve_rewrites_moby_exporter_to_oci() {
+        let moby = result("moby", &[("name", "app,r.example/app:1")]);
+        let solve = RewrittenSolve::rewrite_daemon_exports(asked(&[result("local", &[]), moby.clone()])).unwrap();
         let names = ["app", "r.example/app:1"].map(|name| name.parse().unwrap());
-        assert_eq!((question.session.as_str(), question.images), ("s", vec![(1, names.to_vec())]));
-        let told = SolveRequest::decode(question.message.as_slice()).unwrap();
-        assert_eq!(told.exporters, [result("local", &[]), Exporter { r#type: "oci".to_owned(), ..here.clone() }]);
-        assert_eq!((told.session.as_str(), told.exporter_deprecated.as_str()), ("s", "local"));
-        assert!(question.message.windows(NEWS.len()).any(|bytes| bytes == NEWS));
+        assert_eq!((solve.session.as_str(), solve.images), ("s", vec![(1, names.to_vec())]));
+        let forwarded = SolveRequest::decode(solve.message.as_slice()).unwrap();
+        assert_eq!(forwarded.exporters, [result("local", &[]), Exporter { r#type: "oci".to_owned(), ..moby.clone() }]);
+        assert_eq!((forwarded.session.as_str(), forwarded.exporter_deprecated.as_str()), ("s", "local"));
+        assert!(solve.message.windows(NEWS.len()).any(|bytes| bytes == NEWS));
 
-        // As clients of old say it.
+        // Old clients set only the deprecated fields.
         let old = SolveRequest {
-            exporter_deprecated: here.r#type,
-            exporter_attrs_deprecated: here.attrs,
+            exporter_deprecated: moby.r#type,
+            exporter_attrs_deprecated: moby.attrs,
             ..SolveRequest::default()
         };
-        let question = RewrittenSolve::rewrite_daemon_exports(old.encode_to_vec()).unwrap();
-        assert_eq!(question.images, [(0, names.to_vec())]);
-        assert_eq!(SolveRequest::decode(question.message.as_slice()).unwrap().exporter_deprecated, "oci");
+        let solve = RewrittenSolve::rewrite_daemon_exports(old.encode_to_vec()).unwrap();
+        assert_eq!(solve.images, [(0, names.to_vec())]);
+        assert_eq!(SolveRequest::decode(solve.message.as_slice()).unwrap().exporter_deprecated, "oci");
     }
 
     #[test]
-    fn what_the_client_pushes_itself_only_comes_here() {
+    fn solve_rewrites_moby_exporter_with_push_to_oci_only() {
         let pushed = result("moby", &[("name", "r.example/app"), ("push", "true")]);
-        let question = RewrittenSolve::rewrite_daemon_exports(asked(&[pushed, result("local", &[])])).unwrap();
-        let told = SolveRequest::decode(question.message.as_slice()).unwrap();
-        let kinds: Vec<&str> = told.exporters.iter().map(|result| result.r#type.as_str()).collect();
-        assert_eq!((kinds, told.exporter_deprecated.as_str()), (vec!["oci", "local"], "oci"));
+        let solve = RewrittenSolve::rewrite_daemon_exports(asked(&[pushed, result("local", &[])])).unwrap();
+        let forwarded = SolveRequest::decode(solve.message.as_slice()).unwrap();
+        let kinds: Vec<&str> = forwarded.exporters.iter().map(|result| result.r#type.as_str()).collect();
+        assert_eq!((kinds, forwarded.exporter_deprecated.as_str()), (vec!["oci", "local"], "oci"));
     }
 
     #[test]
-    fn what_every_buildkit_knows_is_asked_as_it_was() {
+    fn solve_with_standard_exporter_is_forwarded_unchanged() {
         let message = asked(&[result("local", &[])]);
-        let question = RewrittenSolve::rewrite_daemon_exports(message.clone()).unwrap();
-        assert_eq!((question.message, question.images.len()), (message, 0));
+        let solve = RewrittenSolve::rewrite_daemon_exports(message.clone()).unwrap();
+        assert_eq!((solve.message, solve.images.len()), (message, 0));
     }
 
     #[test]
-    fn an_image_goes_by_its_id_here() {
+    fn solve_response_digests_are_replaced_by_local_image_id() {
         let image: ImageId = format!("sha256:{}", "a".repeat(64)).parse().unwrap();
-        let said = HashMap::from([(DIGEST.to_owned(), "of its manifest".to_owned())]);
-        let said = SolveResponse { exporter_response: said }.encode_to_vec();
-        let answer = [said, encode_image_id(image)].concat();
-        let answer = SolveResponse::decode(answer.as_slice()).unwrap().exporter_response;
-        assert_eq!([&answer[DIGEST], &answer[CONFIG_DIGEST]], [&image.to_string(); 2]);
+        let original = HashMap::from([(DIGEST.to_owned(), "of its manifest".to_owned())]);
+        let original = SolveResponse { exporter_response: original }.encode_to_vec();
+        let response = [original, encode_image_id(image)].concat();
+        let response = SolveResponse::decode(response.as_slice()).unwrap().exporter_response;
+        assert_eq!([&response[DIGEST], &response[CONFIG_DIGEST]], [&image.to_string(); 2]);
     }
 }
