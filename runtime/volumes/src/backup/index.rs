@@ -190,8 +190,8 @@ impl<'a> Index<'a> {
         let replaced: BTreeSet<Id> = changed.flat_map(|(_, pack)| pack.files.iter().copied()).collect();
         let (mut live, mut marked, now) = (Vec::new(), Vec::new(), self.backend.store.now()?);
         for (number, pack) in packs() {
-            let kept = pack.files.iter().any(|file| replaced.contains(file)).then_some(pack.state);
-            match changes.get(&number).copied().or(kept) {
+            let current_state = pack.files.iter().any(|file| replaced.contains(file)).then_some(pack.state);
+            match changes.get(&number).copied().or(current_state) {
                 Some(State::Live) => live.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
                 Some(State::Marked) => marked.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
                 // Without its blobs, so that release 0.2.0 does not take it into use again.

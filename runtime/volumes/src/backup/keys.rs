@@ -27,11 +27,11 @@ pub(super) struct Key {
 }
 
 pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> Result<(Key, ConfigFile)> {
-    let (mut config, mut own_key) = (store.read(CONFIG, None)?, None);
+    let (mut config, mut created_key) = (store.read(CONFIG, None)?, None);
     if config.is_none() && create {
         store.create()?;
         let is_unused = store.list(FileType::Snapshot)?.is_empty() && store.list(FileType::Index)?.is_empty();
-        own_key = is_unused.then(|| initialize(store, password)).transpose()?;
+        created_key = is_unused.then(|| initialize(store, password)).transpose()?;
         config = Some(store.read(CONFIG, None)?.ok_or_else(|| store.cannot_unlock("its config file is missing"))?);
     }
     let config = config.ok_or_else(|| {
@@ -41,10 +41,10 @@ pub(super) fn unlock(store: &Arc<dyn Store>, password: &[u8], create: bool) -> R
         ))
     })?;
     let fits = |key: &Key| key.cipher.decrypt(&config).is_some();
-    if let Some(lost) = own_key.take_if(|key| !fits(key)) {
+    if let Some(lost) = created_key.take_if(|key| !fits(key)) {
         store.remove(&lost.name)?;
     }
-    let key = match own_key {
+    let key = match created_key {
         Some(key) => key,
         None => find_key(store.as_ref(), password, fits)??,
     };

@@ -71,8 +71,8 @@ pub(super) fn expired(files: &[SnapshotFile], keep: &Retention) -> RusticResult<
     let not_behind = files.iter().filter(|file| later_dated_predecessors(file).next().is_none());
     let mut decisions = options.apply(not_ahead.cloned().collect(), &Zoned::now())?;
     decisions.extend(options.apply(not_behind.cloned().collect(), &Zoned::now())?);
-    let kept: BTreeSet<_> = decisions.iter().filter(|it| it.keep).map(|it| it.snapshot.id).collect();
-    Ok(decisions.iter().map(|it| it.snapshot.id).filter(|id| !kept.contains(id)).collect())
+    let retained: BTreeSet<_> = decisions.iter().filter(|it| it.keep).map(|it| it.snapshot.id).collect();
+    Ok(decisions.iter().map(|it| it.snapshot.id).filter(|id| !retained.contains(id)).collect())
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_new_snapshot_stays_and_is_last_whatever_the_clock_says(days in prop::collection::vec(0..9_i64, 1..12), daily in 1..5_u32) {
+        fn new_snapshot_is_retained_and_ordered_last_despite_clock_skew(days in prop::collection::vec(0..9_i64, 1..12), daily in 1..5_u32) {
             prop_assert_eq!(back_up_on(&days, daily).pop(), days.last().copied());
         }
     }

@@ -1,4 +1,4 @@
-//! Makes the index agree with what is readable, so that the next backup uploads what is lost. It deletes no pack.
+//! Makes the index match the readable data, so that the next backup uploads the lost data again. No pack is deleted.
 
 use rustic_core::FileType;
 

@@ -95,7 +95,7 @@ pub(super) struct HttpClient {
     client: Client,
     handle: Handle,
     runtime: Option<Runtime>,
-    has_answered: AtomicBool,
+    has_responded: AtomicBool,
 }
 
 impl HttpClient {
@@ -107,7 +107,13 @@ impl HttpClient {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("s3").enable_all().build();
         let runtime = runtime.map_err(|error| Error::io("start the S3 client", &error))?;
         let handle = runtime.handle().clone();
-        Ok(Self { authority: authority.to_owned(), client, handle, runtime: Some(runtime), has_answered: false.into() })
+        Ok(Self {
+            authority: authority.to_owned(),
+            client,
+            handle,
+            runtime: Some(runtime),
+            has_responded: false.into(),
+        })
     }
 
     /// Returns the last response, whatever its status.
@@ -116,10 +122,10 @@ impl HttpClient {
         loop {
             let result = self.handle.block_on(self.attempt(request));
             // One stalled connection to a working server must not end a long backup.
-            let has_answered = self.has_answered.fetch_or(result.is_ok(), Ordering::Relaxed);
+            let has_responded = self.has_responded.fetch_or(result.is_ok(), Ordering::Relaxed);
             let period =
                 if result.as_ref().is_ok_and(Response::is_throttled) { THROTTLED_RETRY_PERIOD } else { RETRY_PERIOD };
-            let has_time = start.elapsed() + backoff < period || (has_answered && backoff == BACKOFF_FIRST);
+            let has_time = start.elapsed() + backoff < period || (has_responded && backoff == BACKOFF_FIRST);
             if !has_time || !result.as_ref().map_or_else(Error::is_retryable, Response::is_transient) {
                 return result;
             }

@@ -100,7 +100,7 @@ impl Receiver<'_> {
 
     fn receive_list(&mut self, mut mirror: Mirror) -> Result<FrameReader<Wanted>> {
         let mut unchanged = self.state.create_list(UNCHANGED)?;
-        let mut wanted = Spool::new(&self.state.path).context("write to", &self.state.path)?;
+        let mut needed = Spool::new(&self.state.path).context("write to", &self.state.path)?;
         loop {
             match self.next_reply()? {
                 Reply::Structure(path, structure) => mirror.add_structure(&path, structure)?,
@@ -111,7 +111,7 @@ impl Receiver<'_> {
                         record => {
                             let has_valid_hashes = record.is_some_and(|record| record.has_hashes);
                             let stores_hashes = has_valid_hashes || size >= STORED_HASHES_FILE_BYTES_MIN;
-                            wanted
+                            needed
                                 .push(&Wanted { path, stores_hashes, has_valid_hashes })
                                 .context("write to", &self.state.path)?;
                         }
@@ -125,7 +125,7 @@ impl Receiver<'_> {
         unchanged.publish()?;
         self.state.remove_list(UPDATED)?;
         self.state.sync_directory()?;
-        wanted.into_reader().context("write to", &self.state.path)
+        needed.into_reader().context("write to", &self.state.path)
     }
 
     fn receive_content(&mut self, mut requests: Requests, updated: &mut RecordList) -> Result<()> {
@@ -135,16 +135,16 @@ impl Receiver<'_> {
                 Reply::NeedRequests if requests.unanswered.len() <= 1 => self.send_requests(&mut requests)?,
                 Reply::Blocks { offset, data } => {
                     let file = self.answered_file(current.take(), &mut requests)?;
-                    file.write_blocks(offset, &data).context("write", &file.wanted.path)?;
+                    file.write_blocks(offset, &data).context("write", &file.needed.path)?;
                     self.progress.add_bytes(data.len() as u64);
                     current = Some(file);
                 }
                 Reply::EndOfFile { size, attributes, stamp } => {
                     let file = self.answered_file(current.take(), &mut requests)?;
                     let target =
-                        self.stamper.stamp(&file.finish(size, &attributes).context("write", &file.wanted.path)?);
+                        self.stamper.stamp(&file.finish(size, &attributes).context("write", &file.needed.path)?);
                     updated.push(&Record {
-                        path: file.wanted.path,
+                        path: file.needed.path,
                         source: stamp,
                         target,
                         has_hashes: file.hashes.is_some(),
@@ -162,14 +162,14 @@ impl Receiver<'_> {
         if let Some(file) = current {
             return Ok(file);
         }
-        let wanted = requests.unanswered.pop_front().ok_or_else(|| protocol_error("a file that was not requested"))?;
-        self.open_target(&wanted).context("open", &wanted.path)
+        let needed = requests.unanswered.pop_front().ok_or_else(|| protocol_error("a file that was not requested"))?;
+        self.open_target(&needed).context("open", &needed.path)
     }
 
-    fn open_target(&mut self, wanted: &Wanted) -> io::Result<TargetFile> {
-        let inode = self.cursor.open(&wanted.path)?;
-        let hashes = wanted.stores_hashes.then(|| self.state.open_hashes(&inode)).transpose()?;
-        Ok(TargetFile { wanted: wanted.clone(), file: inode.open_for_writing()?, old_size: inode.status.len(), hashes })
+    fn open_target(&mut self, needed: &Wanted) -> io::Result<TargetFile> {
+        let inode = self.cursor.open(&needed.path)?;
+        let hashes = needed.stores_hashes.then(|| self.state.open_hashes(&inode)).transpose()?;
+        Ok(TargetFile { needed: needed.clone(), file: inode.open_for_writing()?, old_size: inode.status.len(), hashes })
     }
 
     fn send_requests(&mut self, requests: &mut Requests) -> Result<()> {
@@ -178,19 +178,19 @@ impl Receiver<'_> {
             self.progress.check_cancelled()?;
             bytes += REQUEST_OVERHEAD_BYTES;
             if let Some((target, position)) = requests.hashing.take() {
-                let path = &target.wanted.path;
+                let path = &target.needed.path;
                 if let Some(offset) = next_segment(&target.file, position, target.old_size).context("read", path)? {
                     let hashes = target.segment_hashes(offset, &mut buffer).context("hash", path)?;
                     bytes += hashes.len();
                     batch.push(Request::Segment { offset, hashes: hashes.into() });
                     requests.hashing = Some((target, offset + SEGMENT_BYTES));
                 }
-            } else if let Some(wanted) = requests.unsent.read().context("read", &self.state.path)? {
-                let target = self.open_target(&wanted).and_then(TargetFile::discard_invalid_hashes);
-                requests.hashing = Some((target.context("open", &wanted.path)?, 0));
-                bytes += wanted.path.as_bytes().len();
-                batch.push(Request::File(wanted.path.clone()));
-                requests.unanswered.push_back(wanted);
+            } else if let Some(needed) = requests.unsent.read().context("read", &self.state.path)? {
+                let target = self.open_target(&needed).and_then(TargetFile::discard_invalid_hashes);
+                requests.hashing = Some((target.context("open", &needed.path)?, 0));
+                bytes += needed.path.as_bytes().len();
+                batch.push(Request::File(needed.path.clone()));
+                requests.unanswered.push_back(needed);
             } else {
                 batch.push(Request::Done);
                 requests.is_done = true;
@@ -206,7 +206,7 @@ fn device(path: &Path) -> Result<u64> {
 
 /// An open file of the target, and its stored hashes.
 struct TargetFile {
-    wanted: Wanted,
+    needed: Wanted,
     file: File,
     old_size: u64,
     hashes: Option<File>,
@@ -215,8 +215,8 @@ struct TargetFile {
 impl TargetFile {
     fn discard_invalid_hashes(mut self) -> io::Result<Self> {
         if let Some(stored) = &self.hashes {
-            self.wanted.has_valid_hashes &= stored.metadata()?.len() == hashes_length(self.old_size);
-            if !self.wanted.has_valid_hashes {
+            self.needed.has_valid_hashes &= stored.metadata()?.len() == hashes_length(self.old_size);
+            if !self.needed.has_valid_hashes {
                 set_size(stored, 0)?;
             }
         }
@@ -224,7 +224,7 @@ impl TargetFile {
     }
 
     fn segment_hashes(&self, offset: u64, buffer: &mut Vec<u8>) -> io::Result<Vec<u8>> {
-        if let Some(stored) = self.hashes.as_ref().filter(|_| self.wanted.has_valid_hashes) {
+        if let Some(stored) = self.hashes.as_ref().filter(|_| self.needed.has_valid_hashes) {
             let mut hashes = vec![0; hashes_length(SEGMENT_BYTES.min(self.old_size - offset)) as usize];
             stored.read_exact_at(&mut hashes, hashes_length(offset))?;
             return Ok(hashes);

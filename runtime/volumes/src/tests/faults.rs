@@ -216,7 +216,7 @@ fn retry_reuses_the_packs_of_a_failed_backup() {
 }
 
 #[test]
-fn prune_frees_space_without_room_for_repacking() {
+fn backup_prune_frees_space_when_store_is_too_full_to_repack() {
     let setup = Setup::new();
     let snapshot = setup.leave_garbage();
     setup.fixture.write("c", 0, &noise(3, FILE_BYTES));
@@ -232,7 +232,7 @@ fn prune_frees_space_without_room_for_repacking() {
 }
 
 #[test]
-fn repair_keeps_what_is_readable_and_accepts_a_pack_that_returns() {
+fn backup_repair_keeps_readable_data_and_accepts_a_reappearing_pack() {
     let setup = Setup::new();
     let (first, pack) = ([setup.back_up()], setup.packs().remove(1));
     fs::remove_file(setup.fixture.source.join("b")).unwrap();

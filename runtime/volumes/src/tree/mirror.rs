@@ -1,4 +1,4 @@
-//! Makes a tree match a list of entries in walk order: keeps what fits, creates what is missing, and removes the rest.
+//! Makes a tree match a list of entries in walk order: keeps matching entries, creates missing ones, and removes the rest.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -44,9 +44,9 @@ impl Mirror {
     /// Returns the regular file at `path`, which is new and empty if there was none.
     pub(crate) fn add_file(&mut self, path: &TreePath) -> Result<Inode> {
         let existing = self.advance(path)?;
-        let kept = self.keep_if(path, existing, |mirror, inode| Ok(inode.status.is_file() && mirror.claim(inode)));
+        let reused = self.keep_if(path, existing, |mirror, inode| Ok(inode.status.is_file() && mirror.claim(inode)));
         let create = || Inode::new(create_file(parent(&self.stack)?, path.name())?);
-        kept.and_then(|kept| kept.map_or_else(create, Ok)).context("create", path)
+        reused.and_then(|reused| reused.map_or_else(create, Ok)).context("create", path)
     }
 
     pub(crate) fn add_structure(&mut self, path: &TreePath, structure: Structure) -> Result<()> {
