@@ -47,8 +47,8 @@ pub fn made_up_name(attempt: usize) -> String {
 impl Journal {
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `record_container_event`")]
-    pub fn container(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
-        self.record_container_event(record, action, more)
+    pub fn container(&self, record: &ContainerRecord, action: &str, extra: &[(&str, &str)]) {
+        self.record_container_event(record, action, extra)
     }
 
     #[doc(hidden)]
@@ -115,15 +115,20 @@ impl Runtime {
 
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `wait_for_container_change`")]
-    pub fn changed(&self, name_or_id: &str, patience: Duration) -> Result<()> {
-        self.wait_for_container_change(name_or_id, patience)
+    pub fn changed(&self, name_or_id: &str, timeout: Duration) -> Result<()> {
+        self.wait_for_container_change(name_or_id, timeout)
     }
 }
 
 impl Session {
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `remote`")]
-    pub fn elsewhere(socket: UnixStream, far: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
-        Self::remote(socket, far, terminal, takes_input)
+    pub fn elsewhere(
+        socket: UnixStream,
+        remote_end: Arc<dyn FarEnd>,
+        terminal: bool,
+        takes_input: bool,
+    ) -> Result<Self> {
+        Self::remote(socket, remote_end, terminal, takes_input)
     }
 }

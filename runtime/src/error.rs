@@ -27,7 +27,7 @@ pub enum Error {
          rename) that container to be able to reuse that name."
     )]
     NameConflict {
-        /// The name asked for.
+        /// The requested name.
         name: String,
         /// The container that has the name.
         id: String,
@@ -38,7 +38,7 @@ pub enum Error {
     /// The configuration is contradictory or cannot be satisfied.
     #[error("{0}")]
     InvalidConfig(String),
-    /// Neither the user nor the image says what to run.
+    /// Neither the user nor the image specifies a command.
     #[error("no command specified")]
     NoCommand,
     /// The container has to be stopped first.
@@ -52,7 +52,7 @@ pub enum Error {
          container before removing or force remove"
     )]
     RemovePaused(String),
-    /// It is on the network already.
+    /// The container is already connected to the network.
     #[error(
         "endpoint with name {container} already exists in network {network}: the container is already attached to network {network}"
     )]
@@ -62,7 +62,7 @@ pub enum Error {
         /// The network.
         network: String,
     },
-    /// It is not on the network.
+    /// The container is not connected to the network.
     #[error("container {container} is not connected to network {network}")]
     NotConnected {
         /// The container's id.
@@ -78,16 +78,16 @@ pub enum Error {
         /// The ID of the other container.
         container: String,
     },
-    /// The container does not run.
+    /// The container is not running.
     #[error("container {0} is not running")]
     NotRunning(String),
     /// The container is paused.
     #[error("Container {0} is paused, unpause the container before {1}")]
     Paused(String, &'static str),
-    /// It is paused already.
+    /// The container is already paused.
     #[error("Container {0} is already paused")]
     AlreadyPaused(String),
-    /// It is not paused.
+    /// The container is not paused.
     #[error("Container {0} is not paused")]
     NotPaused(String),
     /// The contents of the container's in-memory secrets or configs were not supplied.
@@ -96,7 +96,7 @@ pub enum Error {
          start it, with `skep service update --force`"
     )]
     FilesMissing(String),
-    /// A task's container that has run is to run again, beside the one that takes its place.
+    /// A task's container cannot be started again: it would run alongside its replacement.
     #[error("container {0} is a task of the swarm, which runs once: `skep service update --force` replaces it")]
     TaskRunsOnce(String),
     /// An update gives a restart policy to a container that has `--rm`.
@@ -111,7 +111,7 @@ pub enum Error {
     /// The container could not be started.
     #[error("failed to start container {name}: {message}")]
     Start {
-        /// Its name.
+        /// The container's name.
         name: String,
         /// The reason, in Docker's wording.
         message: String,
@@ -130,10 +130,10 @@ pub enum Error {
     /// The shim died without reporting a status.
     #[error("the shim of container {0} was killed: see `skep inspect {0}`, then start it again")]
     ShimLost(String),
-    /// The shim lives, and has closed the connection.
+    /// The shim is alive but has closed the connection.
     #[error("connection to container {0} cut: its output came faster than it was read")]
     HungUp(String),
-    /// The shim does not answer.
+    /// The shim does not respond.
     #[error("cannot reach the shim of container {id}")]
     Shim {
         /// The container.
@@ -145,7 +145,7 @@ pub enum Error {
     /// The shim is running but does not respond.
     #[error("the shim of container {0} does not answer: end it with `skep kill {0}`, then start it again")]
     ShimHangs(String),
-    /// The shim refused.
+    /// The shim rejected the request.
     #[error("{0}")]
     Refused(String),
     /// A shim could not be started.
@@ -157,7 +157,7 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// The kernel has no user namespaces for the user.
+    /// The kernel does not allow unprivileged user namespaces.
     #[error(
         "cannot run rootless containers: the kernel does not allow unprivileged user namespaces; run skep as root, \
          or have root run `sysctl -w user.max_user_namespaces=15000`, on some machines \
@@ -173,7 +173,7 @@ pub enum Error {
     /// Not a signal.
     #[error("invalid signal: {0}")]
     InvalidSignal(String),
-    /// There is nothing to copy from there, or no directory to copy to.
+    /// The source of a copy, or its destination directory, does not exist.
     #[error("Could not find the file {path} in container {container}")]
     NoSuchPath {
         /// The requested path.
@@ -184,7 +184,7 @@ pub enum Error {
     /// Files could not be copied.
     #[error("cannot copy {path}")]
     Copy {
-        /// In the container.
+        /// The path in the container.
         path: String,
         /// What failed, and where.
         #[source]
@@ -193,7 +193,7 @@ pub enum Error {
     /// The log driver cannot reach its destination.
     #[error("failed to create task for container: failed to initialize logging driver: {0}")]
     LogDriver(String),
-    /// The log driver keeps nothing that could be read.
+    /// The log driver does not support reading.
     #[error("configured logging driver does not support reading")]
     LogNotReadable,
     /// No volume has this name.
@@ -218,16 +218,16 @@ pub enum Error {
     /// The state of a volume rules out the request, and waiting will not change that.
     #[error("{0}")]
     VolumeConflict(String),
-    /// Not a volume's name.
+    /// The volume name is invalid.
     #[error("create {name}: {reason}", name = .0.0, reason = .0)]
     InvalidVolumeName(VolumeNameError),
     /// A host path that has to exist does not.
     #[error("invalid mount config for type \"bind\": bind source path does not exist: {0}")]
     BindSourceMissing(PathBuf),
-    /// Another command works on the container.
+    /// Another command is operating on the container.
     #[error("container {0} is busy: another command is changing it; try again")]
     Busy(String),
-    /// It did not end in time, even after SIGKILL.
+    /// The container did not exit in time, even after SIGKILL.
     #[error("container {0} did not end after SIGKILL: a process in it hangs in the kernel")]
     WillNotDie(String),
     /// An image operation failed.
@@ -239,7 +239,7 @@ pub enum Error {
     /// A file could not be read or written.
     #[error("cannot {action} {path}{}", skep_common::files::remedy(source), path = path.display())]
     File {
-        /// What was tried.
+        /// The attempted action.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -274,7 +274,7 @@ impl From<SignalError> for Error {
 }
 
 impl Error {
-    /// Docker's exit code for `run`, `start -a` and `exec` that failed so.
+    /// Docker's exit code when `run`, `start -a` or `exec` fails with this error.
     pub fn exit_code(&self) -> i32 {
         match self {
             Self::Start { exit_code, .. } => *exit_code,
@@ -309,7 +309,7 @@ impl Error {
         }
     }
 
-    /// What kind of failure this is: what to branch on.
+    /// The kind of this failure, for callers to branch on.
     ///
     /// A retryable kind implies that the error [is](Self::is_retryable) retryable, but not vice versa: a failed file
     /// write is an internal error, yet may succeed a moment later.
@@ -338,7 +338,7 @@ impl Error {
             | Self::VolumeConflict(_)
             | Self::RestartWithAutoRemove
             | Self::Restarting(_) => ErrorKind::Conflict,
-            // The archive's fault, or what is there does not fit it.
+            // The archive is invalid, or conflicts with existing files.
             Self::Copy { source, .. }
                 if matches!(
                     source.kind(),
@@ -357,7 +357,7 @@ impl Error {
             Self::LogNotReadable | Self::NoUserNamespaces(_) | Self::ConfinedUserNamespaces(_) => {
                 ErrorKind::NotSupported
             }
-            // The program does not exist, or is none.
+            // The command does not exist or is not executable.
             Self::Start { exit_code: 126 | 127, .. } => ErrorKind::BadArgument,
             Self::Exec(source) | Self::Kernel(source) => source.kind(),
             Self::Image(source) if source.is_not_found() => ErrorKind::NotFound,
@@ -382,7 +382,7 @@ impl Error {
         }
     }
 
-    /// Whether the thing named does not exist.
+    /// Whether the named object does not exist.
     pub fn is_not_found(&self) -> bool {
         self.kind() == ErrorKind::NotFound
     }
@@ -429,7 +429,7 @@ mod tests {
         Error::file_error("write", "/x")(io::ErrorKind::StorageFull.into())
     }
 
-    /// An error of each sort, with its kind, its exit code, and whether it is worth another attempt.
+    /// An error of each sort, with its kind, its exit code, and whether it is retryable.
     fn table() -> Vec<(Error, ErrorKind, i32, bool)> {
         let c = || "c".to_owned();
         let source = || io::Error::from(io::ErrorKind::BrokenPipe);
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn kind_exit_code_and_another_attempt_belong_together() {
+    fn runtime_error_kind_exit_code_and_retryability_are_consistent() {
         for (error, kind, exit_code, is_retryable) in table() {
             assert_eq!(
                 (error.kind(), error.exit_code(), error.is_retryable()),
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_does_not_say_what_its_cause_says() {
+    fn runtime_error_message_does_not_repeat_its_source() {
         for (error, ..) in table() {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             assert!(cause.is_none_or(|cause| !error.to_string().contains(&cause)), "{error}");

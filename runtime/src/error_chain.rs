@@ -1,6 +1,6 @@
 //! Displays an error together with its causes.
 
-/// An error with all its causes, joined by colons: what crosses a pipe or lands in state.json.
+/// An error with all its causes, joined by colons, as sent over pipes and stored in `state.json`.
 pub(crate) struct DisplayChain<'a, E>(pub(crate) &'a E);
 
 impl<E: std::error::Error> std::fmt::Display for DisplayChain<'_, E> {

@@ -27,7 +27,7 @@ impl From<LoadError> for Error {
     }
 }
 
-/// Makes a directory and its parents, readable by root only.
+/// Creates a directory and its parents, readable by root only.
 pub(crate) fn make_directory(path: &Path) -> Result<()> {
     Ok(common::make_directory(path)?)
 }
@@ -37,7 +37,7 @@ pub(crate) fn make_world_readable_directory(path: &Path) -> Result<()> {
     Ok(common::make_directory_for_all(path)?)
 }
 
-/// Replaces `path` by `value` as JSON. A power cut does not undo it.
+/// Durably replaces `path` with `value` as JSON.
 pub(crate) fn store_json<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     Ok(common::store(path, value, Durability::Durable)?)
 }
@@ -52,7 +52,7 @@ pub(crate) fn store_json_with_reserve<T: Serialize>(path: &Path, value: &T, dura
     Ok(common::store_with_reserve(path, value, durability)?)
 }
 
-/// Replaces `path` by `text`. A power cut does not undo it.
+/// Durably replaces `path` with `text`.
 pub(crate) fn replace_file(path: &Path, text: &[u8], mode: u32) -> Result<()> {
     Ok(common::replace(path, text, mode, Durability::Durable)?)
 }
@@ -67,7 +67,7 @@ pub(crate) fn load_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     Ok(common::load(path)?)
 }
 
-/// Removes a directory tree; that it is gone already is fine.
+/// Removes a directory tree; a missing one is not an error.
 pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     Ok(common::remove_tree(path)?)
 }
@@ -77,12 +77,12 @@ pub(crate) fn remove_file_and_temporary(path: &Path) -> Result<()> {
     Ok(common::remove_replaced(path)?)
 }
 
-/// Removes a file; that it is gone already is fine.
+/// Removes a file; a missing one is not an error.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
     Ok(common::remove_file(path)?)
 }
 
-/// Opens a socket in a directory: the whole path may be longer than a socket's address can be.
+/// Opens a socket relative to a directory, because the full path may be too long for a socket address.
 pub(crate) fn open_socket<T>(
     directory: &Path,
     name: &str,

@@ -15,7 +15,7 @@ pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
 pub enum Read<T> {
     /// The next entry.
     Entry(T),
-    /// None now, more may come.
+    /// No entry is available yet; more may come.
     Pending,
     /// The end of the stream.
     End,

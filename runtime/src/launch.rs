@@ -42,9 +42,9 @@ pub(crate) struct Launch {
     pub(crate) is_task: bool,
     pub(crate) stdin_open: bool,
     pub(crate) stdin_once: bool,
-    /// Number of the signal that asks it to stop.
+    /// The number of the container's stop signal.
     pub(crate) stop_signal: i32,
-    /// Seconds; -1 is never.
+    /// In seconds; -1 waits forever.
     pub(crate) stop_timeout: i64,
     #[serde(default)]
     pub(crate) health: Option<HealthCheck>,
@@ -71,7 +71,7 @@ impl Launch {
     /// Reads the current launch configuration.
     ///
     /// # Errors
-    /// There is none, or it is damaged.
+    /// The file is missing or corrupt.
     pub(crate) fn load(paths: &ContainerPaths) -> Result<Self> {
         Self::load_if_exists(paths)?
             .ok_or_else(|| Error::file_error("read", paths.launch_file())(io::ErrorKind::NotFound.into()))
@@ -117,7 +117,7 @@ impl Launch {
 /// The data sources of the container's DNS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DnsSettings {
-    /// Record files of its networks.
+    /// The DNS record files of the container's networks.
     pub(crate) record_files: Vec<PathBuf>,
     /// Upstream servers for other names; none if this is empty and `host_servers` is false.
     pub(crate) servers: Vec<SocketAddr>,
@@ -135,7 +135,7 @@ mod tests {
     use skep_test_support::formats;
 
     #[test]
-    fn a_container_that_another_release_has_started_is_known_whole() {
+    fn launch_json_from_another_release_is_read_without_loss() {
         formats::read::<Launch>(include_str!("../tests/formats/launch.json"));
     }
 

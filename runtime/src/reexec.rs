@@ -92,7 +92,7 @@ pub fn dispatch_hidden_commands() -> Option<i32> {
             None => 125,
         }),
         "__log" => Some(match parse_roots_and_id(&arguments) {
-            Some((roots, id)) => remote::main(&roots, &id, arguments.get(5).is_some_and(|word| word == "again")),
+            Some((roots, id)) => remote::main(&roots, &id, arguments.get(5).is_some_and(|arg| arg == "again")),
             None => 125,
         }),
         "__ports" => Some(match parse_roots_and_id(&arguments) {

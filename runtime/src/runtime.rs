@@ -1,7 +1,7 @@
 //! `Runtime`, the entry point of this crate: opens a node's state and looks up containers by name or ID.
 //!
-//! Held by `cli` and by the swarm's executor. Every method blocks and may be called from many
-//! processes at once; what changes a container holds its lock.
+//! Used by `cli` and by the swarm executor. Every method blocks and may be called from many processes at once; methods that change a
+//! container hold its lock.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -35,7 +35,7 @@ pub struct Runtime {
     roots: Roots,
     images: ImageStore,
     net: Net,
-    pub(crate) known: Arc<RuntimeCache>,
+    pub(crate) cache: Arc<RuntimeCache>,
 }
 
 /// This process's cache of the containers and of host facts.
@@ -51,12 +51,12 @@ impl RuntimeCache {
     /// The host's cgroup hierarchies. Cached because they come from mountinfo, which grows with the number of
     /// containers.
     pub(crate) fn cgroup_hierarchies(&self) -> Result<Vec<Hierarchy>> {
-        if let Some(known) = self.hierarchies.get() {
-            return Ok(known.clone());
+        if let Some(cached) = self.hierarchies.get() {
+            return Ok(cached.clone());
         }
         let found = cgroup::discover_hierarchies()?;
         if found.is_empty() {
-            // An ordinary user may have some later.
+            // Do not cache an empty result: a rootless user may get cgroups later.
             return Ok(found);
         }
         Ok(self.hierarchies.get_or_init(|| found).clone())
@@ -68,7 +68,7 @@ impl Runtime {
     /// requires it.
     ///
     /// # Errors
-    /// A directory cannot be made, or belongs to another user.
+    /// A directory cannot be created, or belongs to another user.
     pub fn open(roots: Roots) -> Result<Self> {
         let runtime = Self::open_existing(roots)?;
         for (name, error) in runtime.restart_containers_after_reboot()? {
@@ -93,7 +93,7 @@ impl Runtime {
         }
         let images = ImageStore::open(&roots.images())?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?.with_address_pools(address_pools());
-        Ok(Self { roots, images, net, known: Arc::default() })
+        Ok(Self { roots, images, net, cache: Arc::default() })
     }
 
     /// Forces this load balancer for swarm services; `None` picks the best that the kernel supports.
@@ -103,7 +103,7 @@ impl Runtime {
         self
     }
 
-    /// Where its state is.
+    /// The node's state directories.
     pub fn roots(&self) -> &Roots {
         &self.roots
     }
@@ -128,27 +128,27 @@ impl Runtime {
         Volumes::new(self.clone())
     }
 
-    /// The id of the container with this name, id, or unique beginning of an id.
+    /// The ID of the container with this name, ID or unique ID prefix.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], [`Error::AmbiguousId`].
     pub fn resolve(&self, name_or_id: &str) -> Result<String> {
-        let asked = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
+        let reference = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
         let missing = || Error::NoSuchContainer(name_or_id.to_owned());
-        if asked.is_empty() || asked.contains('/') {
+        if reference.is_empty() || reference.contains('/') {
             return Err(missing());
         }
-        if names::is_id(asked) && self.container_paths(asked).config_file().exists() {
-            return Ok(asked.to_owned());
+        if names::is_id(reference) && self.container_paths(reference).config_file().exists() {
+            return Ok(reference.to_owned());
         }
-        if let Some(id) = self.container_id_by_name(asked) {
+        if let Some(id) = self.container_id_by_name(reference) {
             return Ok(id);
         }
-        if names::is_id(asked) || !asked.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if names::is_id(reference) || !reference.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(missing());
         }
         let ids = self.all_container_ids()?;
-        let mut matching = ids.iter().filter(|id| id.starts_with(asked));
+        let mut matching = ids.iter().filter(|id| id.starts_with(reference));
         match (matching.next(), matching.next()) {
             (Some(id), None) => Ok(id.clone()),
             (Some(_), Some(_)) => Err(Error::AmbiguousId(name_or_id.to_owned())),
@@ -167,7 +167,7 @@ impl Runtime {
             {
                 return Err(error);
             }
-            // That may last, and an agent has to learn that its task has ended.
+            // The repair may keep failing, and the agent still has to learn that its task has exited.
             let found = self
                 .load_record_and_state(&id)?
                 .map(|(record, state)| (record, self.state_after_failed_repair(&id, state)));
@@ -188,7 +188,7 @@ impl Runtime {
         Ok(self.load_all_records()?.into_iter().filter_map(value).collect())
     }
 
-    /// Containers made from an image, and those that it is mounted into, as [`ImageStore::remove`] asks for them.
+    /// The containers that were created from an image or mount it, as needed by [`ImageStore::remove`].
     pub fn image_users(&self, image: &ImageId) -> Vec<ImageUser> {
         let image = image.to_string();
         let is_mounted = |point: &MountPoint| matches!(&point.kind, MountType::Image { id, .. } if *id == image);
@@ -206,17 +206,17 @@ impl Runtime {
         self.roots.container_paths(id)
     }
 
-    /// Every container's id, those half made included.
+    /// The IDs of all containers, including partially created ones.
     pub(crate) fn all_container_ids(&self) -> Result<Arc<Vec<String>>> {
-        self.known.ids.get(&self.roots.containers(), list_container_ids_in)
+        self.cache.ids.get(&self.roots.containers(), list_container_ids_in)
     }
 
     /// The ids of the containers that have something in the run root, in order.
     pub(crate) fn run_root_container_ids(&self) -> Result<Arc<Vec<String>>> {
-        self.known.run_ids.get(&self.roots.container_run_root(), list_container_ids_in)
+        self.cache.run_ids.get(&self.roots.container_run_root(), list_container_ids_in)
     }
 
-    /// Every container's record; what is damaged or half made is left out.
+    /// The records of all containers, skipping corrupt and partially created ones.
     pub(crate) fn load_all_records(&self) -> Result<Vec<ContainerRecord>> {
         let mut records = Vec::new();
         for id in self.all_container_ids()?.iter() {
@@ -230,7 +230,7 @@ impl Runtime {
         Ok(records)
     }
 
-    /// Record and state as they are on disk; `None` when the container is gone or half made.
+    /// The record and state as stored on disk; `None` if the container is removed or only partially created.
     pub(crate) fn load_record_and_state(&self, id: &str) -> Result<Option<(ContainerRecord, ContainerState)>> {
         let Some(record) = files::load_json(&self.container_paths(id).config_file())? else { return Ok(None) };
         Ok(Some((record, self.load_container_state(id)?.unwrap_or_default())))
@@ -244,12 +244,12 @@ impl Runtime {
     /// Adds the latest health probe results, which are only kept in the run root: there are too many to write each to
     /// disk.
     pub(crate) fn add_latest_health_results(&self, id: &str, state: ContainerState) -> ContainerState {
-        let said = if state.health.is_some() {
+        let latest = if state.health.is_some() {
             files::load_json(&self.container_paths(id).health_file()).unwrap_or_default()
         } else {
             None
         };
-        ContainerState { health: said.or(state.health), ..state }
+        ContainerState { health: latest.or(state.health), ..state }
     }
 
     /// Takes the lock that is needed to change the container.
@@ -283,7 +283,7 @@ impl Runtime {
         }
     }
 
-    /// Reserves a name. One whose container is gone is taken over.
+    /// Reserves a name, taking it over if its container no longer exists.
     ///
     /// # Errors
     /// [`Error::NameConflict`], [`Error::InvalidName`].
@@ -302,9 +302,9 @@ impl Runtime {
         let path = self.roots.name_reservations_dir().join(name);
         if let Some(owner) = self.name_reservation_holder(name).filter(|owner| owner != id) {
             // A reservation left by a killed rename is free; a rename in progress holds the lock.
-            let left = !self.is_current_name(&owner, name)
+            let is_stale = !self.is_current_name(&owner, name)
                 && FileLock::attempt_existing(&self.container_paths(&owner).lock_file())?.is_some();
-            if !left {
+            if !is_stale {
                 return Err(Error::NameConflict { name: name.to_owned(), id: owner });
             }
         }

@@ -78,14 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_warning_is_one_line() {
-        let kept = tempfile::NamedTempFile::new().unwrap();
-        let book = FileSubscriber { file: kept.reopen().unwrap(), owner: std::process::id() };
-        tracing::subscriber::with_default(book, || {
+    fn shim_log_writes_each_warning_as_one_line() {
+        let log_file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = FileSubscriber { file: log_file.reopen().unwrap(), owner: std::process::id() };
+        tracing::subscriber::with_default(subscriber, || {
             tracing::info!("nothing to mind");
             tracing::warn!(container.id = %"c1", error = %"one\n\x1btwo", "not {}", "done");
         });
-        let text = fs::read_to_string(kept.path()).unwrap();
+        let text = fs::read_to_string(log_file.path()).unwrap();
         assert_eq!(text.split_once("Z ").unwrap().1, " WARN not done container.id=c1 error=one  two\n");
     }
 }

@@ -22,7 +22,7 @@ static FOLLOWERS: PermitCounter = PermitCounter(AtomicUsize::new(0));
 #[derive(Debug)]
 pub(crate) struct Watch {
     inotify: Inotify,
-    _place: Option<Permit>,
+    _permit: Option<Permit>,
 }
 
 /// Counts the permits in use.
@@ -34,10 +34,10 @@ struct PermitCounter(AtomicUsize);
 struct Permit(&'static PermitCounter);
 
 impl PermitCounter {
-    fn try_acquire(&'static self, most: usize) -> Option<Permit> {
-        let taken = self.0.fetch_add(1, Ordering::Relaxed);
-        // One too many is given back at once.
-        Some(Permit(self)).filter(|_| taken < most)
+    fn try_acquire(&'static self, limit: usize) -> Option<Permit> {
+        let in_use = self.0.fetch_add(1, Ordering::Relaxed);
+        // A permit over the limit is dropped, and so released, immediately.
+        Some(Permit(self)).filter(|_| in_use < limit)
     }
 }
 
@@ -51,9 +51,9 @@ impl Watch {
     /// Watches the files in a directory for a long-lived follower; `None` if there are too many already, or the kernel
     /// has no instance left.
     pub(crate) fn for_follower(directory: &Path) -> Option<Self> {
-        let place = FOLLOWERS.try_acquire(FOLLOWERS_MAX)?;
+        let permit = FOLLOWERS.try_acquire(FOLLOWERS_MAX)?;
         match Self::new(directory) {
-            Ok(watch) => Some(Self { _place: Some(place), ..watch }),
+            Ok(watch) => Some(Self { _permit: Some(permit), ..watch }),
             Err(error) => {
                 tracing::debug!(directory = %directory.display(), %error, "cannot watch the directory, falling back to polling");
                 None
@@ -71,13 +71,13 @@ impl Watch {
             | AddWatchFlags::IN_DELETE_SELF
             | AddWatchFlags::IN_ONLYDIR;
         inotify.add_watch(directory, flags).map_err(|errno| Error::file_error("watch", directory)(errno.into()))?;
-        Ok(Self { inotify, _place: None })
+        Ok(Self { inotify, _permit: None })
     }
 
-    /// Waits for a change, no longer than `patience`.
-    pub(crate) fn wait_for_change(&mut self, patience: Duration) -> Result<()> {
+    /// Waits for a change, for at most `max_wait`.
+    pub(crate) fn wait_for_change(&mut self, max_wait: Duration) -> Result<()> {
         let mut fds = [PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN)];
-        let timeout = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
+        let timeout = PollTimeout::try_from(max_wait).unwrap_or(PollTimeout::MAX);
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
             Err(errno) => return Err(Error::syscall_error("poll")(errno.into())),
@@ -86,7 +86,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Forgets the changes until now: the descriptor is readable after the next one.
+    /// Discards pending events, so that the descriptor only becomes readable on the next change.
     pub(crate) fn discard_pending_events(&mut self) {
         while self.inotify.read_events().is_ok_and(|events| !events.is_empty()) {}
     }
@@ -99,14 +99,13 @@ impl AsFd for Watch {
 }
 
 impl Runtime {
-    /// Returns when the container's state or log changes, it is removed, or `patience` is over.
-    /// May return early.
+    /// Returns when the container's state or log changes, it is removed, or `timeout` expires. May return early.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], or the container cannot be watched.
-    pub fn wait_for_container_change(&self, name_or_id: &str, patience: Duration) -> Result<()> {
+    pub fn wait_for_container_change(&self, name_or_id: &str, timeout: Duration) -> Result<()> {
         let id = self.resolve(name_or_id)?;
-        Watch::new(&self.container_paths(&id).directory)?.wait_for_change(patience)
+        Watch::new(&self.container_paths(&id).directory)?.wait_for_change(timeout)
     }
 }
 
@@ -115,11 +114,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_had_again_once_it_is_given_back() {
-        static PLACES: PermitCounter = PermitCounter(AtomicUsize::new(0));
-        let place = PLACES.try_acquire(1);
-        assert!(place.is_some() && PLACES.try_acquire(1).is_none());
-        drop(place);
-        assert!(PLACES.try_acquire(1).is_some());
+    fn watch_permit_can_be_reacquired_after_drop() {
+        static PERMITS: PermitCounter = PermitCounter(AtomicUsize::new(0));
+        let permit = PERMITS.try_acquire(1);
+        assert!(permit.is_some() && PERMITS.try_acquire(1).is_none());
+        drop(permit);
+        assert!(PERMITS.try_acquire(1).is_some());
     }
 }

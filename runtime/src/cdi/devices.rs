@@ -22,7 +22,7 @@ pub struct Devices {
 #[derive(Debug)]
 struct DeviceEntry {
     spec: Arc<Spec>,
-    /// Which of the file's devices it is.
+    /// The device's index in its spec file.
     index: usize,
     path: PathBuf,
     /// Another file in the same directory defines the same name, which makes it unusable.
@@ -30,7 +30,7 @@ struct DeviceEntry {
 }
 
 impl Devices {
-    /// Reads the files of all directories. Where two directories name a device, the later one counts.
+    /// Reads the spec files of all directories. If two directories define a device, the later one wins.
     pub(crate) fn load(directories: &[PathBuf]) -> Self {
         let mut devices = Self::default();
         for directory in directories.iter().rev() {
@@ -39,7 +39,7 @@ impl Devices {
         devices
     }
 
-    /// Their names, `vendor.com/class=name`, sorted.
+    /// The device names (`vendor.com/class=name`), sorted.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.found.iter().filter(|(_, found)| !found.is_disputed).map(|(name, _)| name.as_str())
     }
@@ -94,13 +94,13 @@ impl Devices {
 }
 
 fn read_spec(path: &Path) -> Result<Spec, String> {
-    let said = |error: std::io::Error| error.to_string();
-    let status = fs::metadata(path).map_err(said)?;
+    let to_message = |error: std::io::Error| error.to_string();
+    let status = fs::metadata(path).map_err(to_message)?;
     if !status.is_file() {
         return Err("it is not a file".to_owned());
     }
     let mut text = String::new();
-    File::open(path).map_err(said)?.take(SIZE_MAX + 1).read_to_string(&mut text).map_err(said)?;
+    File::open(path).map_err(to_message)?.take(SIZE_MAX + 1).read_to_string(&mut text).map_err(to_message)?;
     if text.len() as u64 > SIZE_MAX {
         return Err(format!("it is larger than {} MiB", SIZE_MAX >> 20));
     }
@@ -135,21 +135,22 @@ mod tests {
         (base, devices)
     }
 
-    fn spec(name: &str, more: &str) -> String {
-        format!("{{cdiVersion: 0.6.0, kind: x.com/gpu, devices: [{{name: {name}}}]{more}}}")
+    fn spec(name: &str, extra: &str) -> String {
+        format!("{{cdiVersion: 0.6.0, kind: x.com/gpu, devices: [{{name: {name}}}]{extra}}}")
     }
 
     #[test]
-    fn a_later_directory_counts_more_and_a_dispute_leaves_nobody() {
-        let of = |value: &str| spec("a", &format!(", containerEdits: {{env: [V={value}]}}"));
+    fn later_cdi_directory_wins_and_conflicting_devices_are_dropped() {
+        let spec_with_env = |value: &str| spec("a", &format!(", containerEdits: {{env: [V={value}]}}"));
         let json =
             r#"{"cdiVersion": "0.6.0", "kind": "x.com/gpu", "devices": [{"name": "b", "annotations": {"k": "v"}}]}"#;
-        let (_base, devices) = load(&[&[&of("first"), json], &[&of("second")]]);
+        let (_base, devices) = load(&[&[&spec_with_env("first"), json], &[&spec_with_env("second")]]);
         assert_eq!(devices.names().collect::<Vec<_>>(), ["x.com/gpu=a", "x.com/gpu=b"]);
         assert_eq!(devices.get("x.com/gpu=a").unwrap().0.container_edits.env, ["V=second"]);
         assert_eq!(devices.problems(), [""; 0]);
 
-        let (_base, devices) = load(&[&[&of("old")], &[&of("one"), &of("two"), &spec("c", "")]]);
+        let (_base, devices) =
+            load(&[&[&spec_with_env("old")], &[&spec_with_env("one"), &spec_with_env("two"), &spec("c", "")]]);
         assert_eq!(devices.names().collect::<Vec<_>>(), ["x.com/gpu=c"]);
         assert!(devices.get("x.com/gpu=a").is_none());
         let [problem] = devices.problems() else { panic!("{:?}", devices.problems()) };
@@ -160,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_costs_its_own_devices_only() {
-        // Each alias is ten of the one before it.
+    fn invalid_cdi_spec_affects_only_its_own_devices() {
+        // A YAML bomb: each alias expands to ten copies of the previous one.
         let bomb: Vec<String> =
             (1..9).map(|n| format!("v{n}: &v{n} [{}]", vec![format!("*v{}", n - 1); 10].join(","))).collect();
         let bomb = format!("intelRdt: {{v0: &v0 [x], {}}}", bomb.join(", "));
         let unknown = spec("a", ", more: 1");
-        let bad = |more: &str| spec("a", &format!(", containerEdits: {{{more}}}"));
-        for (text, words) in [
+        let bad = |edits: &str| spec("a", &format!(", containerEdits: {{{edits}}}"));
+        for (text, message) in [
             (String::new(), "missing field"),
             ("{".to_owned(), "did not find"),
             (bad(&bomb), "repetition limit exceeded"),
@@ -184,12 +185,16 @@ mod tests {
         ] {
             let (_base, devices) = load(&[&[text.as_str(), &spec("b", "")]]);
             assert_eq!(devices.names().collect::<Vec<_>>(), ["x.com/gpu=b"], "{text}");
-            assert!(devices.problems().len() == 1 && devices.problems()[0].contains(words), "{:?}", devices.problems());
+            assert!(
+                devices.problems().len() == 1 && devices.problems()[0].contains(message),
+                "{:?}",
+                devices.problems()
+            );
         }
     }
 
     #[test]
-    fn only_files_of_a_sensible_size_are_read() {
+    fn oversized_and_non_regular_cdi_spec_files_are_rejected() {
         let (base, _) = load(&[&[]]);
         let directory = base.path().join("0");
         File::create(directory.join("large.json")).unwrap().set_len(100 << 20).unwrap();
@@ -197,7 +202,7 @@ mod tests {
         nix::unistd::mkfifo(&directory.join("pipe.yaml"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         fs::write(directory.join("notes.txt"), "nothing").unwrap();
         let devices = Devices::load(&[directory]);
-        let ends = |words: &str| devices.problems().iter().filter(|problem| problem.ends_with(words)).count();
+        let ends = |suffix: &str| devices.problems().iter().filter(|problem| problem.ends_with(suffix)).count();
         assert_eq!((devices.problems().len(), ends("is not a file"), ends("is larger than 4 MiB")), (3, 2, 1));
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn inject_cdi_devices(
         let problems: String = problems.collect();
         return Err(failed(format!("unresolvable CDI devices {}{problems}", missing.join(", "))));
     }
-    // What all devices of a file need is added once.
+    // A spec file's shared edits are applied only once.
     let mut files: Vec<&Arc<Spec>> = Vec::new();
     for (name, (spec, device)) in names.iter().filter_map(|name| Some((name, devices.get(name)?))) {
         let of_name = |problem: String| failed(format!("{name}: {problem}"));
@@ -49,9 +49,11 @@ pub(crate) fn inject_cdi_devices(
 }
 
 fn apply_edits(container: &mut KernelConfig, edits: &Edits) -> Result<(), String> {
-    for (what, asked) in [("intelRdt", edits.intel_rdt.is_some()), ("netDevices", !edits.net_devices.is_empty())] {
-        if asked {
-            return Err(format!("it needs {what}, which is not supported"));
+    for (feature, is_required) in
+        [("intelRdt", edits.intel_rdt.is_some()), ("netDevices", !edits.net_devices.is_empty())]
+    {
+        if is_required {
+            return Err(format!("it needs {feature}, which is not supported"));
         }
     }
     let process = &mut container.process;
@@ -62,46 +64,46 @@ fn apply_edits(container: &mut KernelConfig, edits: &Edits) -> Result<(), String
     }
     let groups = edits.additional_gids.iter().filter(|gid| **gid != 0);
     process.user.additional_groups.extend(groups.map(ToString::to_string));
-    for wanted in &edits.device_nodes {
-        let node = to_device_node(wanted)?;
+    for edit in &edits.device_nodes {
+        let node = to_device_node(edit)?;
         container.devices.retain(|other| other.target != node.target);
         container.device_nodes.retain(|other| other.target != node.target);
         container.device_nodes.push(node);
     }
-    for wanted in &edits.mounts {
-        let mount = to_mount(wanted)?;
+    for edit in &edits.mounts {
+        let mount = to_mount(edit)?;
         container.mounts.retain(|other| other.target != mount.target);
         container.mounts.push(mount);
     }
-    for wanted in &edits.hooks {
-        container.hooks.push(to_hook(wanted)?);
+    for edit in &edits.hooks {
+        container.hooks.push(to_hook(edit)?);
     }
     Ok(())
 }
 
 /// Fields that the spec omits are taken from the host's device node.
-fn to_device_node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
-    let source = wanted.host_path.clone().unwrap_or_else(|| PathBuf::from(&wanted.path));
-    let kind = match wanted.kind.as_str() {
+fn to_device_node(edit: &spec::DeviceNode) -> Result<DeviceNode, String> {
+    let source = edit.host_path.clone().unwrap_or_else(|| PathBuf::from(&edit.path));
+    let kind = match edit.kind.as_str() {
         "" => None,
         "b" => Some('b'),
         "c" | "u" => Some('c'),
-        other => return Err(format!("unsupported device node type {other:?} for {}: use b, c or u", wanted.path)),
+        other => return Err(format!("unsupported device node type {other:?} for {}: use b, c or u", edit.path)),
     };
-    let device = Device { source, target: wanted.path.clone(), permissions: String::new() };
+    let device = Device { source, target: edit.path.clone(), permissions: String::new() };
     let found = stat_device_node(&device);
-    let given = kind.filter(|_| wanted.major != 0).map(|kind| (kind, wanted.major, wanted.minor));
-    let (kind, major, minor) = match (given, &found) {
-        (Some(given), _) => given,
+    let explicit = kind.filter(|_| edit.major != 0).map(|kind| (kind, edit.major, edit.minor));
+    let (kind, major, minor) = match (explicit, &found) {
+        (Some(explicit), _) => explicit,
         (None, Ok(found)) if kind.is_some_and(|kind| kind != found.kind) => {
-            return Err(format!("{} is not a device of type {:?}", device.source.display(), wanted.kind));
+            return Err(format!("{} is not a device of type {:?}", device.source.display(), edit.kind));
         }
-        (None, Ok(found)) if wanted.major != 0 => (found.kind, wanted.major, wanted.minor),
+        (None, Ok(found)) if edit.major != 0 => (found.kind, edit.major, edit.minor),
         (None, Ok(found)) => (found.kind, found.major, found.minor),
         (None, Err(error)) => return Err(DisplayChain(error).to_string()),
     };
-    let mode = wanted.file_mode.or_else(|| found.as_ref().ok().map(|found| found.mode)).unwrap_or(0o666) & 0o777;
-    let permissions = match wanted.permissions.as_str() {
+    let mode = edit.file_mode.or_else(|| found.as_ref().ok().map(|found| found.mode)).unwrap_or(0o666) & 0o777;
+    let permissions = match edit.permissions.as_str() {
         "" => "rwm",
         "none" => "",
         permissions => permissions,
@@ -113,15 +115,15 @@ fn to_device_node(wanted: &spec::DeviceNode) -> Result<DeviceNode, String> {
         minor,
         mode,
         permissions: permissions.to_owned(),
-        uid: wanted.uid,
-        gid: wanted.gid,
+        uid: edit.uid,
+        gid: edit.gid,
     })
 }
 
-fn to_mount(wanted: &spec::Mount) -> Result<Mount, String> {
+fn to_mount(edit: &spec::Mount) -> Result<Mount, String> {
     let mut options: BTreeSet<&str> = BTreeSet::new();
     let mut propagation = Propagation::default();
-    for option in &wanted.options {
+    for option in &edit.options {
         match option.as_str() {
             "bind" | "rbind" | "ro" | "nosuid" | "nodev" | "noexec" => _ = options.insert(option),
             "rw" => _ = options.remove("ro"),
@@ -134,37 +136,37 @@ fn to_mount(wanted: &spec::Mount) -> Result<Mount, String> {
             "rslave" => propagation = Propagation::Rslave,
             "shared" => propagation = Propagation::Shared,
             "rshared" => propagation = Propagation::Rshared,
-            _ if wanted.kind == "tmpfs" => {}
-            other => return Err(format!("the mount option {other:?} of {} is not supported", wanted.container_path)),
+            _ if edit.kind == "tmpfs" => {}
+            other => return Err(format!("the mount option {other:?} of {} is not supported", edit.container_path)),
         }
     }
-    let has = |option: &str| options.contains(option);
-    let kind = match wanted.kind.as_str() {
-        "tmpfs" => MountKind::Tmpfs { options: wanted.options.join(",") },
+    let has_option = |option: &str| options.contains(option);
+    let kind = match edit.kind.as_str() {
+        "tmpfs" => MountKind::Tmpfs { options: edit.options.join(",") },
         "" | "none" | "bind" => MountKind::Bind {
-            source: wanted.host_path.clone(),
+            source: edit.host_path.clone(),
             subpath: String::new(),
             propagation,
-            recursive: has("rbind") || !has("bind"),
+            recursive: has_option("rbind") || !has_option("bind"),
             writable_below: false,
-            nosuid: has("nosuid"),
-            nodev: has("nodev"),
-            noexec: has("noexec"),
+            nosuid: has_option("nosuid"),
+            nodev: has_option("nodev"),
+            noexec: has_option("noexec"),
             own_ids: false,
         },
-        other => return Err(format!("unsupported mount type {other:?} for {}", wanted.container_path)),
+        other => return Err(format!("unsupported mount type {other:?} for {}", edit.container_path)),
     };
-    Ok(Mount { target: wanted.container_path.clone(), read_only: has("ro"), kind })
+    Ok(Mount { target: edit.container_path.clone(), read_only: has_option("ro"), kind })
 }
 
-fn to_hook(wanted: &spec::Hook) -> Result<Hook, String> {
-    let stage = match wanted.hook_name.as_str() {
+fn to_hook(edit: &spec::Hook) -> Result<Hook, String> {
+    let stage = match edit.hook_name.as_str() {
         "prestart" => HookStage::Prestart,
         "createRuntime" => HookStage::CreateRuntime,
         "createContainer" => HookStage::CreateContainer,
         "poststart" => HookStage::Poststart,
         other => return Err(format!("it needs a hook {other:?}, which is not supported")),
     };
-    let (args, env) = (wanted.args.clone(), wanted.env.clone());
-    Ok(Hook { stage, path: wanted.path.clone(), args, env, timeout: wanted.timeout })
+    let (args, env) = (edit.args.clone(), edit.env.clone());
+    Ok(Hook { stage, path: edit.path.clone(), args, env, timeout: edit.timeout })
 }

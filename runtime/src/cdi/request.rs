@@ -18,11 +18,11 @@ pub const GPU_CAPABILITIES: [&str; 8] =
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceRequest {
-    /// `cdi` for names of the Container Device Interface; empty, `nvidia` or `amd` for graphics cards.
+    /// `cdi` for Container Device Interface names; empty, `nvidia` or `amd` for GPUs.
     pub driver: String,
     /// The number of devices, starting with the first; -1 means all.
     pub count: i64,
-    /// `vendor.com/class=name`; of graphics cards, the last part is enough.
+    /// `vendor.com/class=name`; for GPUs, the last part is enough.
     pub ids: Vec<String>,
     /// Required capabilities: a device must have all those in any one of the lists.
     pub capabilities: Vec<Vec<String>>,
@@ -76,9 +76,9 @@ impl DeviceRequest {
             // Capped above what any host has; the first missing device is reported.
             1.. => (0..self.count.min(1024)).map(|number| number.to_string()).collect(),
         };
-        let is_there = |kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*kind));
-        let wanted = |kind: &&str| self.driver.is_empty() || kind.starts_with(&self.driver);
-        let kind = GPUS.into_iter().filter(wanted).find(is_there);
+        let is_available = |kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*kind));
+        let matches_driver = |kind: &&str| self.driver.is_empty() || kind.starts_with(&self.driver);
+        let kind = GPUS.into_iter().filter(matches_driver).find(is_available);
         let full = |id: String| match (id.contains('='), kind) {
             (true, _) => Ok(id),
             (false, Some(kind)) => Ok(format!("{kind}={id}")),
@@ -88,17 +88,18 @@ impl DeviceRequest {
     }
 
     fn is_for_gpus(&self) -> bool {
-        let known = |words: &Vec<String>| words.iter().all(|word| GPU_CAPABILITIES.contains(&word.as_str()));
+        let are_gpu_capabilities =
+            |list: &Vec<String>| list.iter().all(|capability| GPU_CAPABILITIES.contains(&capability.as_str()));
         match self.driver.as_str() {
-            "" => self.capabilities.iter().any(known),
+            "" => self.capabilities.iter().any(are_gpu_capabilities),
             driver => matches!(driver, "nvidia" | "amd"),
         }
     }
 
-    fn driver_selection_error(&self, why: &str) -> Error {
-        let lists: Vec<String> = self.capabilities.iter().map(|words| format!("[{}]", words.join(" "))).collect();
+    fn driver_selection_error(&self, reason: &str) -> Error {
+        let lists: Vec<String> = self.capabilities.iter().map(|list| format!("[{}]", list.join(" "))).collect();
         let (driver, lists) = (&self.driver, lists.join(" "));
-        Error::InvalidConfig(format!("could not select device driver {driver:?} with capabilities: [{lists}]{why}"))
+        Error::InvalidConfig(format!("could not select device driver {driver:?} with capabilities: [{lists}]{reason}"))
     }
 }
 
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_graphics_cards_is_their_names() {
+    fn gpu_count_and_ids_resolve_to_cdi_device_names() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("amd.yaml");
         std::fs::write(file, "{cdiVersion: 0.5.0, kind: amd.com/gpu, devices: [{name: '0'}, {name: all}]}").unwrap();
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_could_give_is_refused_at_once() {
+    fn unsatisfiable_device_requests_fail_validation() {
         let refused = |request: DeviceRequest| request.validate().unwrap_err().to_string();
         assert!(refused(gpus(1, &["0"])).contains("both Count and DeviceIDs"));
         assert!(refused(DeviceRequest { driver: "tpu".to_owned(), ..gpus(1, &[]) }).contains("device driver \"tpu\""));

@@ -40,7 +40,7 @@ pub(super) struct Device {
     pub(super) container_edits: Edits,
 }
 
-/// What is added to a container.
+/// The edits applied to a container.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub(super) struct Edits {
@@ -98,7 +98,7 @@ pub(super) struct Hook {
     pub(super) timeout: Option<i64>,
 }
 
-/// In YAML, what looks like a number is one unless it is quoted.
+/// Accepts a number too: YAML parses an unquoted numeric value as one.
 fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -123,16 +123,16 @@ impl Spec {
         format!("{}={}", self.kind, device.name)
     }
 
-    /// Checks what the format alone does not.
+    /// Checks the constraints that deserialization does not enforce.
     ///
     /// # Errors
     /// A message that describes the problem.
     pub(super) fn validate(&self) -> Result<(), String> {
         let version = self.parse_cdi_version()?;
-        let (needed, by) = self.minimum_required_version();
+        let (needed, feature) = self.minimum_required_version();
         if version < needed {
             return Err(format!(
-                "{by} needs at least version {}.{}.0, but cdiVersion is {}",
+                "{feature} needs at least version {}.{}.0, but cdiVersion is {}",
                 needed.0, needed.1, self.cdi_version
             ));
         }
@@ -158,8 +158,8 @@ impl Spec {
 
     fn parse_cdi_version(&self) -> Result<Version, String> {
         let text = self.cdi_version.strip_prefix('v').unwrap_or(&self.cdi_version);
-        let known = VERSIONS.into_iter().find(|(major, minor)| text == format!("{major}.{minor}.0"));
-        known.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
+        let supported = VERSIONS.into_iter().find(|(major, minor)| text == format!("{major}.{minor}.0"));
+        supported.ok_or_else(|| format!("its version {:?} is not supported (up to 1.1.0)", self.cdi_version))
     }
 
     /// The minimum version that supports all features used, and the newest of those features.
@@ -182,7 +182,7 @@ impl Spec {
             ((0, 5), "hostPath", any(|edits| edits.device_nodes.iter().any(|node| node.host_path.is_some()))),
             ((0, 4), "a mount's type", any(|edits| edits.mounts.iter().any(|mount| !mount.kind.is_empty()))),
         ];
-        needs.into_iter().find(|(_, _, used)| *used).map_or(((0, 0), ""), |(version, what, _)| (version, what))
+        needs.into_iter().find(|(_, _, used)| *used).map_or(((0, 0), ""), |(version, feature, _)| (version, feature))
     }
 }
 

@@ -30,11 +30,11 @@ pub enum ChangeKind {
     Modified,
     /// The file is not in the image.
     Added,
-    /// It is gone.
+    /// The file was deleted.
     Deleted,
 }
 
-/// One file that is not as in the image.
+/// A file that differs from the image.
 #[derive(Debug)]
 pub struct Change<'a> {
     /// The kind of change.
@@ -43,23 +43,23 @@ pub struct Change<'a> {
     pub path: &'a Path,
     /// Its parent directory in the writable layer.
     pub(super) parent: BorrowedFd<'a>,
-    /// Its name there.
-    pub(super) own: &'a CStr,
+    /// The file's name in `parent`.
+    pub(super) entry_name: &'a CStr,
 }
 
 /// Reports every change in name order, each directory before its contents.
 pub(super) fn diff_upper_against_image(
     upper: &Path,
     image: &Path,
-    tell: &mut dyn FnMut(&Change<'_>) -> io::Result<()>,
+    on_change: &mut dyn FnMut(&Change<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let (upper, image) = (Rc::new(File::open(upper)?), File::open(image)?);
     let opaque = overlay::opaque_attribute();
-    Comparison { tell, silent: Vec::new(), opaque }.compare_directory(&upper, Some(&image), Path::new(""), false)
+    Comparison { on_change, silent: Vec::new(), opaque }.compare_directory(&upper, Some(&image), Path::new(""), false)
 }
 
 struct Comparison<'a> {
-    tell: &'a mut dyn FnMut(&Change<'_>) -> io::Result<()>,
+    on_change: &'a mut dyn FnMut(&Change<'_>) -> io::Result<()>,
     /// Ancestor directories that count as changed only if something inside them is: their parents and names.
     silent: Vec<(Rc<File>, CString, PathBuf)>,
     /// The xattr that marks opaque directories.
@@ -67,12 +67,12 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    fn report_change(&mut self, kind: ChangeKind, parent: &File, own: &CStr, path: &Path) -> io::Result<()> {
-        for (parent, own, path) in self.silent.drain(..) {
+    fn report_change(&mut self, kind: ChangeKind, parent: &File, entry_name: &CStr, path: &Path) -> io::Result<()> {
+        for (parent, entry_name, path) in self.silent.drain(..) {
             let parent = parent.as_fd();
-            (self.tell)(&Change { kind: ChangeKind::Modified, path: &path, parent, own: &own })?;
+            (self.on_change)(&Change { kind: ChangeKind::Modified, path: &path, parent, entry_name: &entry_name })?;
         }
-        (self.tell)(&Change { kind, path, parent: parent.as_fd(), own })
+        (self.on_change)(&Change { kind, path, parent: parent.as_fd(), entry_name })
     }
 
     /// Compares a directory. `hidden` means that it or an ancestor is opaque: only the topmost one is marked.
@@ -86,17 +86,23 @@ impl Comparison<'_> {
         let mut names = sorted_directory_names(upper.as_fd())?;
         let hidden = hidden || upper.get_xattr(self.opaque).is_ok_and(|value| value.as_deref() == Some(b"y"));
         if let Some(image) = image.filter(|_| hidden) {
-            let gone =
+            let deleted =
                 sorted_directory_names(image.as_fd())?.into_iter().filter(|name| names.binary_search(name).is_err());
-            let gone: Vec<CString> = gone.collect();
-            names.extend(gone);
+            let deleted: Vec<CString> = deleted.collect();
+            names.extend(deleted);
             names.sort();
         }
-        for own in names {
-            match self.compare_entry(upper, image, &own, &path.join(OsStr::from_bytes(own.to_bytes())), hidden) {
-                // It went while it was looked at.
+        for entry_name in names {
+            match self.compare_entry(
+                upper,
+                image,
+                &entry_name,
+                &path.join(OsStr::from_bytes(entry_name.to_bytes())),
+                hidden,
+            ) {
+                // The entry was removed during the comparison.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                told => told?,
+                result => result?,
             }
         }
         Ok(())
@@ -106,60 +112,62 @@ impl Comparison<'_> {
         &mut self,
         upper: &Rc<File>,
         image: Option<&File>,
-        own: &CStr,
+        entry_name: &CStr,
         path: &Path,
         hidden: bool,
     ) -> io::Result<()> {
-        // Every level costs descriptors and a part of the stack.
+        // Each level uses descriptors and stack space.
         if path.components().count() > LEVELS_MAX {
             return Err(nesting_too_deep_error());
         }
-        let before = image.and_then(|image| lstat_at(image.as_fd(), own).ok()).filter(|status| !is_whiteout(status));
-        let now = match lstat_at(upper.as_fd(), own) {
+        let before =
+            image.and_then(|image| lstat_at(image.as_fd(), entry_name).ok()).filter(|status| !is_whiteout(status));
+        let now = match lstat_at(upper.as_fd(), entry_name) {
             Ok(status) => Some(status).filter(|status| !is_whiteout(status)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
         let Some(now) = now else {
             return match before {
-                Some(_) => self.report_change(ChangeKind::Deleted, upper, own, path),
+                Some(_) => self.report_change(ChangeKind::Deleted, upper, entry_name, path),
                 None => Ok(()),
             };
         };
-        let said = match (&before, image) {
+        let reported = match (&before, image) {
             (Some(before), Some(image))
-                if has_same_metadata(before, &now) && has_same_content(image, upper, own, &now)? =>
+                if has_same_metadata(before, &now) && has_same_content(image, upper, entry_name, &now)? =>
             {
                 false
             }
             (Some(_), _) => {
-                self.report_change(ChangeKind::Modified, upper, own, path)?;
+                self.report_change(ChangeKind::Modified, upper, entry_name, path)?;
                 true
             }
-            (None, _) if is_mount_placeholder(upper.as_fd(), own, path, &now)? => return Ok(()),
+            (None, _) if is_mount_placeholder(upper.as_fd(), entry_name, path, &now)? => return Ok(()),
             (None, _) => {
-                self.report_change(ChangeKind::Added, upper, own, path)?;
+                self.report_change(ChangeKind::Added, upper, entry_name, path)?;
                 true
             }
         };
         if file_type_of(&now) != SFlag::S_IFDIR {
             return Ok(());
         }
-        let below = Rc::new(open_directory(upper.as_fd(), own)?);
+        let subdirectory = Rc::new(open_directory(upper.as_fd(), entry_name)?);
         let was_directory = before.is_some_and(|before| file_type_of(&before) == SFlag::S_IFDIR);
-        let image = image.filter(|_| was_directory).map(|image| open_directory(image.as_fd(), own)).transpose()?;
+        let image =
+            image.filter(|_| was_directory).map(|image| open_directory(image.as_fd(), entry_name)).transpose()?;
         let waiting = self.silent.len();
-        if !said {
-            self.silent.push((Rc::clone(upper), own.to_owned(), path.to_owned()));
+        if !reported {
+            self.silent.push((Rc::clone(upper), entry_name.to_owned(), path.to_owned()));
         }
-        self.compare_directory(&below, image.as_ref(), path, hidden)?;
+        self.compare_directory(&subdirectory, image.as_ref(), path, hidden)?;
         self.silent.truncate(waiting);
         Ok(())
     }
 }
 
-fn lstat_at(directory: BorrowedFd<'_>, own: &CStr) -> io::Result<FileStat> {
-    Ok(fstatat(directory, own, AtFlags::AT_SYMLINK_NOFOLLOW)?)
+fn lstat_at(directory: BorrowedFd<'_>, entry_name: &CStr) -> io::Result<FileStat> {
+    Ok(fstatat(directory, entry_name, AtFlags::AT_SYMLINK_NOFOLLOW)?)
 }
 
 /// Whether a file is an overlayfs whiteout.
@@ -170,7 +178,7 @@ fn is_whiteout(status: &FileStat) -> bool {
 /// Whether two files match in all metadata that is cheap to compare.
 fn has_same_metadata(before: &FileStat, now: &FileStat) -> bool {
     let common = |status: &FileStat| (status.st_mode, status.st_uid, status.st_gid, status.st_rdev);
-    // Archives may have no parts of seconds.
+    // Archives may lack sub-second timestamps.
     let is_same_time = before.st_mtime == now.st_mtime
         && (before.st_mtime_nsec == now.st_mtime_nsec || before.st_mtime_nsec == 0 || now.st_mtime_nsec == 0);
     common(before) == common(now)
@@ -179,11 +187,11 @@ fn has_same_metadata(before: &FileStat, now: &FileStat) -> bool {
 
 /// Whether two files of the same type have equal content. Timestamps cannot tell: layers have whole seconds, and a
 /// writer can set them.
-fn has_same_content(image: &File, upper: &File, own: &CStr, status: &FileStat) -> io::Result<bool> {
+fn has_same_content(image: &File, upper: &File, entry_name: &CStr, status: &FileStat) -> io::Result<bool> {
     match file_type_of(status) {
-        SFlag::S_IFLNK => Ok(readlinkat(image, own)? == readlinkat(upper, own)?),
+        SFlag::S_IFLNK => Ok(readlinkat(image, entry_name)? == readlinkat(upper, entry_name)?),
         SFlag::S_IFREG => {
-            let (before, now) = (open_file(image.as_fd(), own)?, open_file(upper.as_fd(), own)?);
+            let (before, now) = (open_file(image.as_fd(), entry_name)?, open_file(upper.as_fd(), entry_name)?);
             let capability = |file: &File| file.get_xattr(CAPABILITY).unwrap_or_default();
             Ok(capability(&before) == capability(&now) && has_same_bytes(before, now)?)
         }
@@ -208,8 +216,8 @@ fn has_same_bytes(before: File, now: File) -> io::Result<bool> {
 }
 
 /// Whether a file exists only as the mount point of a standard mount. Docker keeps these below the writable layer.
-fn is_mount_placeholder(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
-    let names = || sorted_directory_names(open_directory(parent, own)?.as_fd());
+fn is_mount_placeholder(parent: BorrowedFd<'_>, entry_name: &CStr, path: &Path, status: &FileStat) -> io::Result<bool> {
+    let names = || sorted_directory_names(open_directory(parent, entry_name)?.as_fd());
     let is_directory = file_type_of(status) == SFlag::S_IFDIR;
     Ok(match path.to_str() {
         Some("dev" | "proc" | "sys") => is_directory && names()?.is_empty(),
@@ -217,11 +225,11 @@ fn is_mount_placeholder(parent: BorrowedFd<'_>, own: &CStr, path: &Path, status:
             file_type_of(status) == SFlag::S_IFREG && status.st_size == 0
         }
         Some("etc") if is_directory => {
-            let directory = open_directory(parent, own)?;
-            for own in names()? {
-                let status = self::lstat_at(directory.as_fd(), &own)?;
-                let path = path.join(OsStr::from_bytes(own.to_bytes()));
-                if !is_mount_placeholder(directory.as_fd(), &own, &path, &status)? {
+            let directory = open_directory(parent, entry_name)?;
+            for entry_name in names()? {
+                let status = self::lstat_at(directory.as_fd(), &entry_name)?;
+                let path = path.join(OsStr::from_bytes(entry_name.to_bytes()));
+                if !is_mount_placeholder(directory.as_fd(), &entry_name, &path, &status)? {
                     return Ok(false);
                 }
             }

@@ -37,7 +37,7 @@ pub use unpack::Placement;
 /// descriptors.
 const LEVELS_MAX: usize = 256;
 
-/// An archive is written in pieces of so many bytes: each wakes its reader.
+/// The chunk size for writing an archive; each chunk wakes the reader.
 const CHUNK_BYTES: usize = 128 << 10;
 
 /// A pipe for an archive, large enough for several chunks, so that the packer and the unpacker run concurrently.
@@ -48,7 +48,7 @@ pub fn archive_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     /// The largest size allowed without privileges, unless `fs.pipe-max-size` was lowered (pipe(7)).
     const PIPE_BYTES: i32 = 1 << 20;
     let (reader, writer) = io::pipe()?;
-    // A smaller one does, too.
+    // Best effort: a smaller pipe works too.
     fcntl(&writer, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES)).ok();
     Ok((reader, writer))
 }
@@ -128,7 +128,7 @@ impl Runtime {
         unknown.map_or(Ok(()), |error| Err(Error::InvalidConfig(error.message)))
     }
 
-    /// Writes all files of a container to `archive`, without volumes and what else is mounted into it. It need not run.
+    /// Writes all files of a container to `archive`, excluding volumes and other mounts. The container need not be running.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
@@ -144,16 +144,16 @@ impl Runtime {
     /// run.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`]; a file cannot be read, or `tell` fails.
+    /// [`Error::NoSuchContainer`]; a file cannot be read, or `on_change` fails.
     pub fn changes(
         &self,
         name_or_id: &str,
-        tell: &mut (dyn FnMut(&Change<'_>) -> io::Result<()> + Send),
+        on_change: &mut (dyn FnMut(&Change<'_>) -> io::Result<()> + Send),
     ) -> Result<()> {
         let (record, state) = self.record(name_or_id)?;
         let mut compare = || {
             self.with_upper_and_image_dirs(&record, |upper, image| {
-                changes::diff_upper_against_image(upper, image, tell)
+                changes::diff_upper_against_image(upper, image, on_change)
             })
         };
         if state.status.is_active() { compare() } else { self.with_stopped_container(&record.id, compare) }
@@ -172,17 +172,17 @@ impl Runtime {
             return self.with_stopped_container(&record.id, pack);
         }
         // An already paused container may be unpaused by another caller before this finishes.
-        let can_stand = matches!(state.status, Status::Running | Status::Paused);
-        let held = (pause && can_stand).then(|| self.hold(&record.id, std::time::Duration::MAX)).transpose();
-        // As docker: what cannot stand still is packed as it goes.
-        let held = held.inspect_err(|error| {
+        let can_pause = matches!(state.status, Status::Running | Status::Paused);
+        let pause_guard = (pause && can_pause).then(|| self.hold(&record.id, std::time::Duration::MAX)).transpose();
+        // Like Docker, pack a container that cannot be paused while it runs.
+        let pause_guard = pause_guard.inspect_err(|error| {
             tracing::warn!(
                 container.id = %record.id, %error,
                 "cannot pause the container; archiving its files while it runs"
             )
         });
         pack()?;
-        if held.ok().flatten().is_some_and(|hold| hold.has_expired()) {
+        if pause_guard.ok().flatten().is_some_and(|hold| hold.has_expired()) {
             return Err(Error::Refused(format!(
                 "container {} was unpaused while its files were read, because this process was suspended: try again",
                 record.name
@@ -194,12 +194,12 @@ impl Runtime {
     /// Works on the files of a stopped container, while it cannot be started or removed.
     fn with_stopped_container(&self, id: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
         self.modify_repaired_container(id, || {
-            // A shim that is about to go would find what it has yet to give back removed.
+            // Wait for an exiting shim, or the resources that it has yet to release would be removed under it.
             if self.wait_for_stable_state(id)?.is_some_and(|state| state.status.is_active()) {
                 return Err(Error::Busy(id.to_owned()));
             }
             let done = work();
-            // Where its files were shown: one that has something there while it does not run was killed.
+            // The files were mounted in the run directory. Remove it: for a stopped container, leftovers there mean that it was killed.
             done.and(self.container_paths(id).remove_run_directory())
         })
     }
@@ -239,24 +239,26 @@ impl Runtime {
             _ => Error::Copy { path: path.to_owned(), source },
         };
         if let Some(init) = state.init.filter(|_| state.status.is_active()) {
-            // Its number may have been another's by the time that something of it was opened.
-            let gone = || Error::NotRunning(record.id.clone());
-            let of_it = |name: &str| Some(format!("/proc/{}/{name}", init.pid));
-            // Only there are its files shown by them.
+            // The PID may have been reused by the time a `/proc` entry is opened.
+            let not_running = || Error::NotRunning(record.id.clone());
+            let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init.pid));
+            // The container's ID map applies to its files only inside the running container.
             let ids = record.resolved.own_ids;
             match part {
                 FileScope::All => {
-                    let root = of_it("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
-                    let root = root.filter(|_| init.is_alive()).ok_or_else(gone)?;
+                    let root = proc_path("root/.").and_then(|path| Root::open(Path::new(&path)).ok());
+                    let root = root.filter(|_| init.is_alive()).ok_or_else(not_running)?;
                     let worked = match ids {
-                        Some(own) => own.run_as_container_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err),
+                        Some(id_range) => {
+                            id_range.run_as_container_root(|| work(&root.with_id_map(ids))).unwrap_or_else(Err)
+                        }
                         None => work(&root),
                     };
                     worked.map_err(failed)?;
                 }
                 FileScope::Own => {
-                    let mounts = of_it("ns/mnt").and_then(|path| File::open(path).ok());
-                    let mounts = mounts.filter(|_| init.is_alive()).ok_or_else(gone)?;
+                    let mounts = proc_path("ns/mnt").and_then(|path| File::open(path).ok());
+                    let mounts = mounts.filter(|_| init.is_alive()).ok_or_else(not_running)?;
                     let work = || open_rootfs_without_submounts(&mounts, ids).and_then(|root| work(&root));
                     in_private_mount_namespace(&record.id, || work().map_err(failed))?;
                 }
@@ -309,7 +311,7 @@ fn syscall_error(call: &'static str) -> impl FnOnce(nix::Error) -> Error {
     move |error| Error::from(KernelError::System { call, source: error.into() })
 }
 
-/// Writes what is at `path` of this machine to `archive`, as [`Runtime::copy_out`] does.
+/// Writes the host path `path` to `archive`, as [`Runtime::copy_out`] does for a container.
 ///
 /// # Errors
 /// A file cannot be read, or the archive cannot be written.
@@ -332,9 +334,9 @@ fn to_absolute_path(path: &str) -> io::Result<String> {
     if path.starts_with('/') {
         return Ok(path.to_owned());
     }
-    let here = std::env::current_dir()?.into_os_string().into_string();
-    let here = here.map_err(|_| io::Error::other("the working directory's name is not UTF-8"))?;
-    Ok(format!("{here}/{path}"))
+    let cwd = std::env::current_dir()?.into_os_string().into_string();
+    let cwd = cwd.map_err(|_| io::Error::other("the working directory's name is not UTF-8"))?;
+    Ok(format!("{cwd}/{path}"))
 }
 
 /// Whether a path refers only to a directory's contents.
@@ -343,10 +345,10 @@ fn means_directory_contents(path: &str) -> bool {
     path.ends_with("/.") || path == "."
 }
 
-/// Opens `named`, following links. A path that ends in `/` or `/.` must be a directory.
-fn open_following_links(root: &Root, named: &SplitPath) -> io::Result<OwnedFd> {
-    let found = root.resolve_path(&named.path(), Links::Follow, Missing::Fail)?;
-    if named.as_directory && file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
+/// Opens `split`, following links. A path that ends in `/` or `/.` must be a directory.
+fn open_following_links(root: &Root, split: &SplitPath) -> io::Result<OwnedFd> {
+    let found = root.resolve_path(&split.path(), Links::Follow, Missing::Fail)?;
+    if split.as_directory && file_type_of(&fstat(&found)?) != SFlag::S_IFDIR {
         return Err(not_a_directory_error());
     }
     Ok(found)
@@ -361,7 +363,7 @@ fn not_a_directory_error() -> io::Error {
 struct SplitPath {
     /// The parent directory's path.
     parent: String,
-    /// `None` for the root, and where the path ends with `/.`: what is meant is the content.
+    /// `None` for the root and for a path that ends with `/.`, which both mean the directory's contents.
     name: Option<String>,
     /// Whether the path's ending requires a directory.
     as_directory: bool,

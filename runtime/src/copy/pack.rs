@@ -28,29 +28,29 @@ pub(super) const CAPABILITY: &str = "security.capability";
 /// Packs `path` below `root`. Entry names start with its base name, with `./` for contents only, or with `/` for the
 /// root: the Docker client renames entries by this prefix.
 pub(super) fn pack_path(root: &Root, path: &str, follow: bool, archive: &mut dyn Write) -> io::Result<()> {
-    let named = SplitPath::parse(path);
+    let split = SplitPath::parse(path);
     let mut packer = Packer::new(archive, root.ids);
-    let found = match &named.name {
+    let found = match &split.name {
         None => None,
         Some(name) => {
-            let parent = root.resolve_path(&named.parent, Links::Follow, Missing::Fail)?;
-            let own = CString::new(name.as_bytes())?;
-            let status = fstatat(&parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
-            let stands_for_another = file_type_of(&status) == SFlag::S_IFLNK && (follow || named.as_directory);
-            (!stands_for_another && !named.as_directory).then_some((parent, own, PathBuf::from(name)))
+            let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
+            let entry_name = CString::new(name.as_bytes())?;
+            let status = fstatat(&parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+            let stands_for_another = file_type_of(&status) == SFlag::S_IFLNK && (follow || split.as_directory);
+            (!stands_for_another && !split.as_directory).then_some((parent, entry_name, PathBuf::from(name)))
         }
     };
     match found {
-        Some((parent, own, name)) => packer.append_tree(parent.as_fd(), &own, &name)?,
+        Some((parent, entry_name, name)) => packer.append_tree(parent.as_fd(), &entry_name, &name)?,
         None => {
-            let found = super::open_following_links(root, &named)?;
-            packer.append_link_target(&found, Path::new(named.base_name(path)))?;
+            let found = super::open_following_links(root, &split)?;
+            packer.append_link_target(&found, Path::new(split.base_name(path)))?;
         }
     }
     packer.finish()
 }
 
-/// Packs everything that is in `directory`, which has no entry itself.
+/// Packs the contents of `directory`, without an entry for the directory itself.
 pub(super) fn pack_directory_contents(directory: &Root, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, directory.ids);
     let top = directory.resolve_path("/", Links::Refuse, Missing::Fail)?;
@@ -58,7 +58,7 @@ pub(super) fn pack_directory_contents(directory: &Root, archive: &mut dyn Write)
     packer.finish()
 }
 
-/// Packs what a container has written, as a layer above those of its image.
+/// Packs a container's changes as a layer on top of its image.
 pub(super) fn pack_changes(upper: &Path, image: &Path, archive: &mut dyn Write) -> io::Result<()> {
     let mut packer = Packer::new(archive, None);
     diff_upper_against_image(upper, image, &mut |change| packer.append_change(change))?;
@@ -88,10 +88,10 @@ impl<'a> Packer<'a> {
     /// Appends a change as a layer entry, without recursing; a deletion becomes a whiteout.
     fn append_change(&mut self, change: &Change<'_>) -> io::Result<()> {
         if change.kind != ChangeKind::Deleted {
-            return self.append_entry(change.parent, change.own, change.path).map(drop);
+            return self.append_entry(change.parent, change.entry_name, change.path).map(drop);
         }
         let mut whiteout = OsString::from(".wh.");
-        whiteout.push(OsStr::from_bytes(change.own.to_bytes()));
+        whiteout.push(OsStr::from_bytes(change.entry_name.to_bytes()));
         let mut header = Header::new_gnu();
         header.set_entry_type(EntryType::Regular);
         header.set_mode(0o600);
@@ -118,38 +118,38 @@ impl<'a> Packer<'a> {
         }
     }
 
-    fn append_tree(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<()> {
-        // Every level costs a descriptor and a part of the stack.
+    fn append_tree(&mut self, parent: BorrowedFd<'_>, entry_name: &CStr, name: &Path) -> io::Result<()> {
+        // Each level uses a descriptor and stack space.
         if name.components().count() > LEVELS_MAX {
             return Err(nesting_too_deep_error());
         }
-        match self.append_entry(parent, own, name)? {
+        match self.append_entry(parent, entry_name, name)? {
             Some(directory) if !is_pseudo_filesystem(&directory) => self.append_children(&directory, name),
             _ => Ok(()),
         }
     }
 
     /// Appends one entry without recursing. If it is a directory, returns it.
-    fn append_entry(&mut self, parent: BorrowedFd<'_>, own: &CStr, name: &Path) -> io::Result<Option<File>> {
-        let status = fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        let named = with_path_context(&name.display().to_string());
+    fn append_entry(&mut self, parent: BorrowedFd<'_>, entry_name: &CStr, name: &Path) -> io::Result<Option<File>> {
+        let status = fstatat(parent, entry_name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        let add_context = with_path_context(&name.display().to_string());
         match file_type_of(&status) {
             SFlag::S_IFDIR => {
-                let directory = open_directory(parent, own)?;
-                self.append_directory(&directory, name).map_err(named)?;
+                let directory = open_directory(parent, entry_name)?;
+                self.append_directory(&directory, name).map_err(add_context)?;
                 return Ok(Some(directory));
             }
             SFlag::S_IFLNK => {
-                let target = readlinkat(parent, own)?;
+                let target = readlinkat(parent, entry_name)?;
                 append_pax_header(&mut self.archive, name, None)?;
                 let mut header = tar_header_from_stat(&status, EntryType::Symlink, self.ids);
-                self.archive.append_link(&mut header, name, Path::new(&target)).map_err(named)
+                self.archive.append_link(&mut header, name, Path::new(&target)).map_err(add_context)
             }
             SFlag::S_IFREG => {
-                let file = open_file(parent, own).map_err(io::Error::from).map_err(&named)?;
-                self.append_file(&file, name).map_err(named)
+                let file = open_file(parent, entry_name).map_err(io::Error::from).map_err(&add_context)?;
+                self.append_file(&file, name).map_err(add_context)
             }
-            _ => self.append_device_or_fifo(&status, name).map_err(named),
+            _ => self.append_device_or_fifo(&status, name).map_err(add_context),
         }?;
         Ok(None)
     }
@@ -162,10 +162,11 @@ impl<'a> Packer<'a> {
     }
 
     fn append_children(&mut self, directory: &File, name: &Path) -> io::Result<()> {
-        // All names first: an open listing would cost one more descriptor on every level.
-        for own in sorted_directory_names(directory.as_fd())? {
-            match self.append_tree(directory.as_fd(), &own, &name.join(OsStr::from_bytes(own.to_bytes()))) {
-                // It went while the others were read.
+        // Read all names first: an open directory stream would cost one more descriptor per level.
+        for entry_name in sorted_directory_names(directory.as_fd())? {
+            match self.append_tree(directory.as_fd(), &entry_name, &name.join(OsStr::from_bytes(entry_name.to_bytes())))
+            {
+                // The entry was removed while earlier ones were packed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 packed => packed?,
             }
@@ -181,24 +182,24 @@ impl<'a> Packer<'a> {
         if status.st_nlink > 1 {
             match self.names.entry((status.st_dev, status.st_ino)) {
                 Entry::Occupied(mut first) => {
-                    let (first_name, left) = first.get_mut();
-                    *left -= 1;
+                    let (first_name, remaining) = first.get_mut();
+                    *remaining -= 1;
                     append_pax_header(&mut self.archive, name, None)?;
                     let mut header = tar_header_from_stat(&status, EntryType::Link, self.ids);
                     let packed = self.archive.append_link(&mut header, name, first_name);
-                    if *left == 0 {
+                    if *remaining == 0 {
                         first.remove();
                     }
                     return packed;
                 }
-                Entry::Vacant(place) => _ = place.insert((name.to_owned(), status.st_nlink - 1)),
+                Entry::Vacant(vacant) => _ = vacant.insert((name.to_owned(), status.st_nlink - 1)),
             }
         }
         append_pax_header(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
         let size = u64::try_from(status.st_size).unwrap_or(0);
         let mut header = tar_header_from_stat(&status, EntryType::Regular, self.ids);
         header.set_size(size);
-        // One that is being written holds more or less by now, and the archive what was said.
+        // The file may have grown or shrunk since the stat; truncate or pad it to the size in the header.
         self.archive.append_data(&mut header, name, file.take(size).chain(io::repeat(0)).take(size))
     }
 
@@ -207,7 +208,7 @@ impl<'a> Packer<'a> {
             SFlag::S_IFCHR => EntryType::Char,
             SFlag::S_IFBLK => EntryType::Block,
             SFlag::S_IFIFO => EntryType::Fifo,
-            // A socket without its program is nothing.
+            // Skip sockets, which are useless without their listening process.
             _ => return Ok(()),
         };
         let mut header = tar_header_from_stat(status, kind, self.ids);

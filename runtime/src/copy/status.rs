@@ -13,13 +13,13 @@ use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 /// A file of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathStatus {
-    /// Its name; `/` at the root, and `.` where the content of a directory was asked for.
+    /// The file name; `/` for the root, and `.` if a directory's contents were requested.
     pub name: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: i64,
     /// The file type and permissions, see inode(7).
     pub mode: u32,
-    /// When its content was changed last.
+    /// The modification time.
     pub modified: Timestamp,
     /// A symbolic link's target, as an absolute path in the container.
     pub leads_to: Option<String>,
@@ -27,32 +27,32 @@ pub struct PathStatus {
 
 /// Stats `path` below `root`; a symbolic link is followed only if the path is written as a directory.
 pub(super) fn stat_path(root: &Root, path: &str) -> io::Result<PathStatus> {
-    let named = SplitPath::parse(path);
-    let (status, leads_to) = match &named.name {
-        Some(name) if !named.as_directory => {
-            let parent = root.resolve_path(&named.parent, Links::Follow, Missing::Fail)?;
-            let own = CString::new(name.as_bytes())?;
-            let status = fstatat(&parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+    let split = SplitPath::parse(path);
+    let (status, link_target) = match &split.name {
+        Some(name) if !split.as_directory => {
+            let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
+            let entry_name = CString::new(name.as_bytes())?;
+            let status = fstatat(&parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
             let is_link = file_type_of(&status) == SFlag::S_IFLNK;
-            let link = is_link.then(|| readlinkat(&parent, own.as_c_str())).transpose()?;
-            (status, link.map(|link| resolve_link_target(root, &named, &link.to_string_lossy())))
+            let link = is_link.then(|| readlinkat(&parent, entry_name.as_c_str())).transpose()?;
+            (status, link.map(|link| resolve_link_target(root, &split, &link.to_string_lossy())))
         }
-        _ => (fstat(open_following_links(root, &named)?)?, None),
+        _ => (fstat(open_following_links(root, &split)?)?, None),
     };
     let nanosecond = i32::try_from(status.st_mtime_nsec).unwrap_or_default();
     Ok(PathStatus {
-        name: named.base_name(path).to_owned(),
+        name: split.base_name(path).to_owned(),
         size: status.st_size,
         mode: status.st_mode,
         modified: Timestamp::new(status.st_mtime, nanosecond).unwrap_or_default(),
-        leads_to,
+        leads_to: link_target,
     })
 }
 
 /// A link's resolved target, or its literal target if it is dangling.
-fn resolve_link_target(root: &Root, named: &SplitPath, link: &str) -> String {
+fn resolve_link_target(root: &Root, split: &SplitPath, link: &str) -> String {
     let found =
-        root.resolve_path(&named.path(), Links::Follow, Missing::Fail).and_then(|found| root.real_path_in_root(&found));
-    let said = || SplitPath::parse(&SplitPath::from_link_target(&named.parent, link).path()).path();
-    found.map_or_else(|_| said(), |path| path.display().to_string())
+        root.resolve_path(&split.path(), Links::Follow, Missing::Fail).and_then(|found| root.real_path_in_root(&found));
+    let lexical_target = || SplitPath::parse(&SplitPath::from_link_target(&split.parent, link).path()).path();
+    found.map_or_else(|_| lexical_target(), |path| path.display().to_string())
 }

@@ -10,9 +10,9 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::*;
 
-struct Place(tempfile::TempDir);
+struct TestDirectory(tempfile::TempDir);
 
-impl Place {
+impl TestDirectory {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -33,47 +33,47 @@ impl Place {
     }
 }
 
-/// `a/` with a program, a link to it, a second name and a directory.
-fn source() -> Place {
-    let place = Place::new();
-    fs::create_dir_all(place.path("a/deep")).unwrap();
-    fs::write(place.path("a/run"), "#!").unwrap();
-    fs::set_permissions(place.path("a/run"), fs::Permissions::from_mode(0o4755)).unwrap();
-    fs::hard_link(place.path("a/run"), place.path("a/second")).unwrap();
-    fs::write(place.path("a/deep/file"), vec![7; 100_000]).unwrap();
-    symlink("run", place.path("a/link")).unwrap();
-    symlink("a", place.path("to-a")).unwrap();
-    place
+/// `a/` with an executable, a symlink and a hard link to it, and a subdirectory.
+fn source() -> TestDirectory {
+    let fixture = TestDirectory::new();
+    fs::create_dir_all(fixture.path("a/deep")).unwrap();
+    fs::write(fixture.path("a/run"), "#!").unwrap();
+    fs::set_permissions(fixture.path("a/run"), fs::Permissions::from_mode(0o4755)).unwrap();
+    fs::hard_link(fixture.path("a/run"), fixture.path("a/second")).unwrap();
+    fs::write(fixture.path("a/deep/file"), vec![7; 100_000]).unwrap();
+    symlink("run", fixture.path("a/link")).unwrap();
+    symlink("a", fixture.path("to-a")).unwrap();
+    fixture
 }
 
-fn packed(place: &Place, path: &str, follow: bool) -> Vec<u8> {
+fn packed(fixture: &TestDirectory, path: &str, follow: bool) -> Vec<u8> {
     let mut archive = Vec::new();
-    pack::pack_path(&place.root(), path, follow, &mut archive).unwrap();
+    pack::pack_path(&fixture.root(), path, follow, &mut archive).unwrap();
     archive
 }
 
-fn put(place: &Place, path: &str, archive: &[u8]) -> io::Result<()> {
-    unpack::unpack_to_container(&place.root(), path, Placement::Onto, None, &mut &*archive)
+fn put(fixture: &TestDirectory, path: &str, archive: &[u8]) -> io::Result<()> {
+    unpack::unpack_to_container(&fixture.root(), path, Placement::Onto, None, &mut &*archive)
 }
 
 #[test]
-fn a_directory_arrives_as_it_was() {
-    let (from, to) = (source(), Place::new());
+fn copied_directory_keeps_contents_links_modes_and_mtime() {
+    let (from, to) = (source(), TestDirectory::new());
     put(&to, "/", &packed(&from, "/a", false)).unwrap();
     assert_eq!(to.names("a"), ["deep", "link", "run", "second"]);
     assert_eq!(fs::read(to.path("a/deep/file")).unwrap(), vec![7; 100_000]);
     assert_eq!(fs::read_link(to.path("a/link")).unwrap(), PathBuf::from("run"));
     let status = |name: &str| fs::metadata(to.path(name)).unwrap();
     assert_eq!((status("a/run").mode() & 0o7777, status("a/run").ino()), (0o4755, status("a/second").ino()));
-    let mtime = |place: &Place| fs::metadata(place.path("a")).unwrap().mtime();
+    let mtime = |fixture: &TestDirectory| fs::metadata(fixture.path("a")).unwrap().mtime();
     assert_eq!(mtime(&from), mtime(&to));
 }
 
 #[test]
-fn what_a_copy_is_called_is_as_docker_has_it() {
+fn cp_destination_naming_matches_docker() {
     let from = source();
     let check = |path: &str, destination: &str, expected: Result<&str, &str>| {
-        let to = Place::new();
+        let to = TestDirectory::new();
         fs::create_dir(to.path("dir")).unwrap();
         fs::write(to.path("file"), "old").unwrap();
         symlink("dir/new", to.path("dangling")).unwrap();
@@ -82,8 +82,10 @@ fn what_a_copy_is_called_is_as_docker_has_it() {
         symlink("../made", to.path("deep/dir/up")).unwrap();
         symlink("..", to.path("deep/dir/above")).unwrap();
         match (put(&to, destination, &packed(&from, path, false)), expected) {
-            (Ok(()), Ok(made)) => assert!(to.path(made).exists(), "{path} to {destination}: no {made}"),
-            (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{path} to {destination}: {error}"),
+            (Ok(()), Ok(created)) => assert!(to.path(created).exists(), "{path} to {destination}: no {created}"),
+            (Err(error), Err(message)) => {
+                assert!(error.to_string().contains(message), "{path} to {destination}: {error}")
+            }
             (outcome, _) => panic!("{path} to {destination}: {outcome:?}"),
         }
     };
@@ -105,7 +107,7 @@ fn what_a_copy_is_called_is_as_docker_has_it() {
 }
 
 #[test]
-fn names_in_an_archive_begin_as_docker_has_them() {
+fn cp_archive_entry_prefixes_match_docker() {
     let from = source();
     let names = |path: &str| -> Vec<String> {
         let archive = packed(&from, path, false);
@@ -119,25 +121,25 @@ fn names_in_an_archive_begin_as_docker_has_them() {
 }
 
 #[test]
-fn a_path_is_told_of_with_where_it_leads() {
-    let place = source();
-    symlink("/nowhere/x", place.path("a/dangling")).unwrap();
-    let told = |path: &str| {
-        let status = status::stat_path(&place.root(), path).unwrap();
+fn path_stat_reports_name_type_and_link_target() {
+    let fixture = source();
+    symlink("/nowhere/x", fixture.path("a/dangling")).unwrap();
+    let stat = |path: &str| {
+        let status = status::stat_path(&fixture.root(), path).unwrap();
         (status.name, status.mode & libc::S_IFMT, status.leads_to)
     };
-    assert_eq!(told("/a/run"), ("run".to_owned(), libc::S_IFREG, None));
-    assert_eq!(told("/a/link"), ("link".to_owned(), libc::S_IFLNK, Some("/a/run".to_owned())));
-    assert_eq!(told("/a/dangling").2, Some("/nowhere/x".to_owned()));
-    assert_eq!(told("/to-a/"), ("to-a".to_owned(), libc::S_IFDIR, None));
-    assert_eq!((told("/a/.").0.as_str(), told("/").0.as_str()), (".", "/"));
-    assert_eq!(status::stat_path(&place.root(), "/none").unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert_eq!(stat("/a/run"), ("run".to_owned(), libc::S_IFREG, None));
+    assert_eq!(stat("/a/link"), ("link".to_owned(), libc::S_IFLNK, Some("/a/run".to_owned())));
+    assert_eq!(stat("/a/dangling").2, Some("/nowhere/x".to_owned()));
+    assert_eq!(stat("/to-a/"), ("to-a".to_owned(), libc::S_IFDIR, None));
+    assert_eq!((stat("/a/.").0.as_str(), stat("/").0.as_str()), (".", "/"));
+    assert_eq!(status::stat_path(&fixture.root(), "/none").unwrap_err().kind(), io::ErrorKind::NotFound);
 }
 
 #[test]
-fn files_are_whose_they_are_given_to() {
+fn cp_assigns_requested_owner_and_keeps_mode() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
-    let to = Place::new();
+    let to = TestDirectory::new();
     let archive = packed(&source(), "/a", false);
     unpack::unpack_to_container(&to.root(), "/", Placement::Within, Some((7, 8)), &mut archive.as_slice()).unwrap();
     let status = fs::metadata(to.path("a/run")).unwrap();
@@ -145,19 +147,19 @@ fn files_are_whose_they_are_given_to() {
 }
 
 #[test]
-fn a_link_is_copied_or_what_it_leads_to() {
+fn cp_copies_symlink_unless_follow_is_set() {
     let from = source();
     for (follow, is_link) in [(false, true), (true, false)] {
-        let to = Place::new();
+        let to = TestDirectory::new();
         put(&to, "/", &packed(&from, "/a/link", follow)).unwrap();
         assert_eq!(fs::symlink_metadata(to.path("link")).unwrap().is_symlink(), is_link);
     }
 }
 
 #[test]
-fn neither_replaces_a_directory_by_a_file_nor_the_other_way_round() {
+fn cp_does_not_overwrite_directory_with_file_or_vice_versa() {
     let from = source();
-    let to = Place::new();
+    let to = TestDirectory::new();
     fs::create_dir_all(to.path("run")).unwrap();
     fs::write(to.path("a"), "").unwrap();
     for path in ["/a/run", "/a"] {
@@ -167,9 +169,9 @@ fn neither_replaces_a_directory_by_a_file_nor_the_other_way_round() {
 }
 
 #[test]
-fn either_gives_way_to_the_other_where_that_is_wished_for() {
+fn cp_overwrites_directory_with_file_and_vice_versa_when_allowed() {
     let from = source();
-    let to = Place::new();
+    let to = TestDirectory::new();
     fs::create_dir_all(to.path("run/deep")).unwrap();
     fs::write(to.path("run/deep/file"), "").unwrap();
     symlink("/etc", to.path("run/link")).unwrap();
@@ -182,7 +184,7 @@ fn either_gives_way_to_the_other_where_that_is_wished_for() {
     assert_eq!(to.names("a"), ["deep", "link", "run", "second"]);
 }
 
-/// An archive as only somebody hostile makes it.
+/// Builds a malicious archive.
 fn hostile(entries: &[(&str, tar::EntryType, &str)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, kind, text) in entries {
@@ -204,12 +206,12 @@ fn hostile(entries: &[(&str, tar::EntryType, &str)]) -> Vec<u8> {
 }
 
 #[test]
-fn nothing_from_a_container_leaves_the_directory_it_is_put_into() {
+fn cp_from_container_cannot_escape_host_destination() {
     use tar::EntryType::{Directory, Link, Regular, Symlink};
-    let place = Place::new();
-    fs::create_dir(place.path("outside")).unwrap();
-    fs::write(place.path("outside/secret"), "secret").unwrap();
-    let outside = place.path("outside").display().to_string();
+    let fixture = TestDirectory::new();
+    fs::create_dir(fixture.path("outside")).unwrap();
+    fs::write(fixture.path("outside/secret"), "secret").unwrap();
+    let outside = fixture.path("outside").display().to_string();
     for (number, entries) in [
         vec![("d", Directory, ""), ("d/l", Symlink, outside.as_str()), ("d/l/new", Regular, "x")],
         vec![("d", Directory, ""), ("d/l", Symlink, "../../outside"), ("d/l/new", Regular, "x")],
@@ -220,22 +222,22 @@ fn nothing_from_a_container_leaves_the_directory_it_is_put_into() {
     .into_iter()
     .enumerate()
     {
-        let into = place.path(&format!("into{number}"));
+        let into = fixture.path(&format!("into{number}"));
         fs::create_dir(&into).unwrap();
-        // Refused, or put somewhere inside.
+        // Each archive is either rejected or unpacked inside the destination.
         let _ = unpack_to_host_path(&into.display().to_string(), false, &mut &*hostile(&entries));
-        assert_eq!(place.names("outside"), ["secret"], "{entries:?}");
-        assert_eq!(fs::metadata(place.path("outside/secret")).unwrap().nlink(), 1, "{entries:?}");
+        assert_eq!(fixture.names("outside"), ["secret"], "{entries:?}");
+        assert_eq!(fs::metadata(fixture.path("outside/secret")).unwrap().nlink(), 1, "{entries:?}");
     }
-    let into = place.path("plain").display().to_string();
+    let into = fixture.path("plain").display().to_string();
     unpack_to_host_path(&into, false, &mut &*hostile(&[("x", Regular, "#!")])).unwrap();
     assert_eq!(fs::metadata(into).unwrap().mode() & 0o7777, 0o755, "it does not run as its new owner");
 }
 
 #[test]
-fn second_names_are_made_behind_links() {
+fn cp_creates_hard_links_below_symlinked_directories() {
     let from = source();
-    let to = Place::new();
+    let to = TestDirectory::new();
     fs::create_dir_all(to.path("dir/usr")).unwrap();
     symlink("dir", to.path("alias")).unwrap();
     symlink("usr", to.path("dir/a")).unwrap();
@@ -248,25 +250,25 @@ fn second_names_are_made_behind_links() {
 }
 
 #[test]
-fn a_container_puts_no_devices_onto_the_machine() {
+fn cp_from_container_skips_device_nodes() {
     use tar::EntryType::{Block, Char, Directory, Regular};
-    let place = Place::new();
-    let into = place.path("").display().to_string();
+    let fixture = TestDirectory::new();
+    let into = fixture.path("").display().to_string();
     let entries = [("d", Directory, ""), ("d/sda", Block, ""), ("d/mem", Char, ""), ("d/file", Regular, "x")];
     assert_eq!(unpack_to_host_path(&into, false, &mut &*hostile(&entries)).unwrap(), 2);
-    assert_eq!(place.names("d"), ["file"]);
+    assert_eq!(fixture.names("d"), ["file"]);
 }
 
 #[test]
-fn what_is_mounted_for_a_container_is_not_taken_away() {
+fn cp_does_not_replace_a_container_mount_point() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
-    let (from, to) = (source(), Place::new());
+    let (from, to) = (source(), TestDirectory::new());
     for name in ["run", "mounted"] {
         fs::write(to.path(name), name).unwrap();
     }
-    let ((started, start), (over, end)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
+    let ((started, start), (done, end)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
     let (mounted, onto) = (to.path("mounted"), to.path("run"));
-    // Sees what a container would.
+    // This thread has its own mount namespace, like a container.
     let other = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).unwrap();
@@ -274,29 +276,29 @@ fn what_is_mounted_for_a_container_is_not_taken_away() {
         started.send(nix::unistd::gettid()).unwrap();
         end.recv().unwrap_err();
     });
-    let seen = format!("/proc/self/task/{}/root{}", start.recv().unwrap(), to.path("").display());
+    let container_root = format!("/proc/self/task/{}/root{}", start.recv().unwrap(), to.path("").display());
     let archive = packed(&from, "/a/run", false);
-    let root = Root::open(Path::new(&seen)).unwrap();
+    let root = Root::open(Path::new(&container_root)).unwrap();
     let refused = unpack::unpack_to_container(&root, "/", Placement::Onto, None, &mut &*archive).unwrap_err();
     assert!(refused.to_string().contains("device or resource busy"), "{refused}");
-    assert_eq!(fs::read_to_string(format!("{seen}run")).unwrap(), "mounted");
-    drop(over);
+    assert_eq!(fs::read_to_string(format!("{container_root}run")).unwrap(), "mounted");
+    drop(done);
     other.join().unwrap();
 }
 
 #[test]
-fn a_tree_without_an_end_is_refused() {
-    let from = Place::new();
+fn cp_rejects_trees_deeper_than_256_levels() {
+    let from = TestDirectory::new();
     fs::create_dir_all(from.path(&"d/".repeat(LEVELS_MAX + 1))).unwrap();
     let archive = packed(&from, "/d/d", false);
-    put(&Place::new(), "/", &archive).unwrap();
+    put(&TestDirectory::new(), "/", &archive).unwrap();
     let refused = pack::pack_path(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
     let refused = unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &mut &*deep()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
 }
 
-/// An archive of one file in more directories than are copied.
+/// An archive with one file nested deeper than the limit.
 fn deep() -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
@@ -306,14 +308,14 @@ fn deep() -> Vec<u8> {
 }
 
 #[test]
-fn what_the_kernel_shows_is_copied_empty() {
+fn cp_copies_procfs_directory_as_empty() {
     let mut archive = Vec::new();
     pack::pack_path(&Root::open(Path::new("/")).unwrap(), "/proc/sys", false, &mut archive).unwrap();
     assert_eq!(tar::Archive::new(&*archive).entries().unwrap().count(), 1);
 }
 
 #[test]
-fn paths_are_taken_apart_with_their_ends() {
+fn cp_path_parsing_respects_trailing_slash_and_dot() {
     let check = |path: &str, parent: &str, name: Option<&str>, as_directory| {
         let expected = SplitPath { parent: parent.to_owned(), name: name.map(str::to_owned), as_directory };
         assert_eq!(SplitPath::parse(path), expected, "{path}");
@@ -325,22 +327,22 @@ fn paths_are_taken_apart_with_their_ends() {
     check("/", "/", None, true);
 }
 
-/// What an image has, and what a container has written above it: with directories made anew, and names that are gone.
-fn written() -> Place {
-    let place = Place::new();
+/// An image and a container's upper directory, with recreated directories and whiteouts.
+fn written() -> TestDirectory {
+    let fixture = TestDirectory::new();
     let same = |name: &str| {
-        let file = fs::File::open(place.path(name)).unwrap();
+        let file = fs::File::open(fixture.path(name)).unwrap();
         file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000)).unwrap();
     };
     for directory in ["same/deep", "anew/old", "anew/deep", "etc", "kind"] {
-        fs::create_dir_all(place.path("image").join(directory)).unwrap();
+        fs::create_dir_all(fixture.path("image").join(directory)).unwrap();
     }
     for directory in ["same/deep", "anew/deep"] {
-        fs::create_dir_all(place.path("upper").join(directory)).unwrap();
+        fs::create_dir_all(fixture.path("upper").join(directory)).unwrap();
     }
     let before = ["anew/kept", "anew/deep/old", "gone", "same/deep/opened", "file", "kind/x", "other"];
     for file in before.map(|file| format!("image/{file}")) {
-        fs::write(place.path(&file), "x").unwrap();
+        fs::write(fixture.path(&file), "x").unwrap();
         same(&file);
     }
     let now = [
@@ -352,28 +354,28 @@ fn written() -> Place {
         ("other", "y"),
     ];
     for (file, text) in now.map(|(file, text)| (format!("upper/{file}"), text)) {
-        fs::write(place.path(&file), text).unwrap();
+        fs::write(fixture.path(&file), text).unwrap();
         same(&file);
     }
-    fs::hard_link(place.path("upper/file"), place.path("upper/second")).unwrap();
-    // Mounted onto.
-    fs::create_dir_all(place.path("upper/etc")).unwrap();
-    fs::create_dir(place.path("upper/proc")).unwrap();
-    fs::write(place.path("upper/etc/hosts"), "").unwrap();
-    for gone in ["upper/gone", "upper/never"] {
+    fs::hard_link(fixture.path("upper/file"), fixture.path("upper/second")).unwrap();
+    // Placeholders for mount points.
+    fs::create_dir_all(fixture.path("upper/etc")).unwrap();
+    fs::create_dir(fixture.path("upper/proc")).unwrap();
+    fs::write(fixture.path("upper/etc/hosts"), "").unwrap();
+    for whiteout in ["upper/gone", "upper/never"] {
         let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::empty());
-        nix::sys::stat::mknod(&place.path(gone), kind, mode, 0).unwrap();
+        nix::sys::stat::mknod(&fixture.path(whiteout), kind, mode, 0).unwrap();
     }
-    xattr::set(place.path("upper/anew"), "trusted.overlay.opaque", b"y").unwrap();
-    place
+    xattr::set(fixture.path("upper/anew"), "trusted.overlay.opaque", b"y").unwrap();
+    fixture
 }
 
 #[test]
-fn changes_are_those_that_docker_tells() {
-    let place = written();
-    let mut told = Vec::new();
-    changes::diff_upper_against_image(&place.path("upper"), &place.path("image"), &mut |change| {
-        told.push(format!("{:?} {}", change.kind, change.path.display()));
+fn container_diff_matches_docker() {
+    let fixture = written();
+    let mut reported = Vec::new();
+    changes::diff_upper_against_image(&fixture.path("upper"), &fixture.path("image"), &mut |change| {
+        reported.push(format!("{:?} {}", change.kind, change.path.display()));
         Ok(())
     })
     .unwrap();
@@ -389,15 +391,15 @@ fn changes_are_those_that_docker_tells() {
         "Modified other",
         "Added second",
     ];
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
 }
 
 #[test]
-fn changes_are_packed_as_a_layer_that_is_the_same_each_time() {
-    let place = written();
+fn container_changes_are_packed_as_a_reproducible_layer() {
+    let fixture = written();
     let packed = || {
         let mut archive = Vec::new();
-        pack::pack_changes(&place.path("upper"), &place.path("image"), &mut archive).unwrap();
+        pack::pack_changes(&fixture.path("upper"), &fixture.path("image"), &mut archive).unwrap();
         archive
     };
     let archive = packed();
@@ -411,14 +413,14 @@ fn changes_are_packed_as_a_layer_that_is_the_same_each_time() {
             format!("{}{link}", entry.path().unwrap().display())
         })
         .collect();
-    let anew = ["anew/", "anew/deep/", "anew/deep/.wh.old", "anew/new", "anew/.wh.old"];
-    assert_eq!(names, [&anew[..], &["file", ".wh.gone", "kind", "other", "second -> file"]].concat());
+    let recreated = ["anew/", "anew/deep/", "anew/deep/.wh.old", "anew/new", "anew/.wh.old"];
+    assert_eq!(names, [&recreated[..], &["file", ".wh.gone", "kind", "other", "second -> file"]].concat());
     assert!(archive == packed());
 }
 
 #[test]
 fn an_archive_may_end_without_padding() {
-    let (archive, to) = (hostile(&[("file", tar::EntryType::Regular, "text")]), Place::new());
+    let (archive, to) = (hostile(&[("file", tar::EntryType::Regular, "text")]), TestDirectory::new());
     put(&to, "/", &archive[..516]).unwrap();
     assert_eq!(fs::read(to.path("file")).unwrap(), b"text");
     assert!(put(&to, "/", &archive[..515]).is_err());
@@ -426,12 +428,12 @@ fn an_archive_may_end_without_padding() {
 
 #[test]
 fn sparse_files_of_gnu_tar_are_extracted_in_every_format() {
-    let from = Place::new();
+    let from = TestDirectory::new();
     let file = fs::File::create(from.path("sparse")).unwrap();
     file.write_all_at(b"data", 100_000).unwrap();
     file.set_len(300_000).unwrap();
     for format in ["-Hgnu", "-Hpax --sparse-version=0.0", "-Hpax --sparse-version=0.1", "-Hpax --sparse-version=1.0"] {
-        let (mut tar, to) = (std::process::Command::new("tar"), Place::new());
+        let (mut tar, to) = (std::process::Command::new("tar"), TestDirectory::new());
         tar.current_dir(from.path("")).args(format.split(' ')).args(["-Scf", "-", "sparse"]);
         put(&to, "/", &tar.output().unwrap().stdout).unwrap();
         assert!(fs::read(to.path("sparse")).unwrap() == fs::read(from.path("sparse")).unwrap(), "{format}");
@@ -440,7 +442,7 @@ fn sparse_files_of_gnu_tar_are_extracted_in_every_format() {
 
 #[test]
 fn fifos_long_names_and_capabilities_with_a_newline_byte_are_copied() {
-    let (from, to, long) = (Place::new(), Place::new(), "n".repeat(200));
+    let (from, to, long) = (TestDirectory::new(), TestDirectory::new(), "n".repeat(200));
     let capability = b"\x01\0\0\x02\0\x0a\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
     nix::unistd::mkfifo(&from.path("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     fs::write(from.path(&long), "").unwrap();
@@ -452,7 +454,7 @@ fn fifos_long_names_and_capabilities_with_a_newline_byte_are_copied() {
 
 #[test]
 fn label_or_global_header_does_not_remove_a_file_of_the_same_name() {
-    let to = Place::new();
+    let to = TestDirectory::new();
     fs::write(to.path("file"), "").unwrap();
     put(&to, "/", &hostile(&[("file", tar::EntryType::new(b'V'), ""), ("file", tar::EntryType::XGlobalHeader, "")]))
         .unwrap();

@@ -36,9 +36,9 @@ pub enum Placement {
 /// The owner of extracted files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owners {
-    /// As the archive says.
+    /// The owner recorded in the archive.
     OfArchive,
-    /// This user's and this group's.
+    /// This uid and gid.
     Given(u32, u32),
     /// The caller. Devices are skipped, and privileges such as setuid and setgid are dropped.
     Caller,
@@ -73,7 +73,7 @@ pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive
 struct Target {
     /// The destination directory, which exists.
     directory: String,
-    /// What the first entry is called there; `None`: as in the archive.
+    /// The first entry's name at the destination; `None` keeps the name in the archive.
     name: Option<String>,
 }
 
@@ -83,14 +83,14 @@ fn unpack_archive(
     placement: Placement,
     archive: &mut dyn Read,
     owners: Owners,
-    place: impl FnOnce(&Target) -> io::Result<(Root, String)>,
+    open_destination: impl FnOnce(&Target) -> io::Result<(Root, String)>,
 ) -> io::Result<usize> {
     let mut archive = Archive::new(BufReader::with_capacity(CHUNK_BYTES, archive), Options::FILES);
-    // Where nothing is put, the place is still looked at.
+    // The destination is checked even if the archive is empty.
     let mut next = next_known_entry(&mut archive)?;
     let is_directory = next.as_ref().is_none_or(|entry| entry.kind == Kind::Directory);
     let target = resolve_copy_destination(root, path, is_directory, placement)?;
-    let (root, directory) = place(&target)?;
+    let (root, directory) = open_destination(&target)?;
     let replaces = placement == Placement::InPlaceOf;
     let mut unpacker =
         Unpacker { root, directory, base: None, owners, replaces, parent: None, times: Vec::new(), left_out: 0 };
@@ -114,9 +114,9 @@ fn next_known_entry(archive: &mut Archive<impl BufRead>) -> io::Result<Option<En
     }
 }
 
-/// Works out, as `docker cp` does, what a copy is called at its destination.
+/// Determines the name of a copy at its destination, as `docker cp` does.
 fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placement: Placement) -> io::Result<Target> {
-    let (mut path, mut named) = (path.to_owned(), SplitPath::parse(path));
+    let (mut path, mut split) = (path.to_owned(), SplitPath::parse(path));
     for _ in 0..LINKS_MAX {
         let status = match root.resolve_path(&path, Links::Follow, Missing::Fail) {
             Ok(found) => Some(fstat(&found)?),
@@ -125,12 +125,12 @@ fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placeme
         };
         let is_directory = status.as_ref().map(|status| file_type_of(status) == SFlag::S_IFDIR);
         if is_directory == Some(true) {
-            return Ok(Target { directory: named.path(), name: None });
+            return Ok(Target { directory: split.path(), name: None });
         }
         if placement != Placement::Onto {
             return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory_error() });
         }
-        if is_directory.is_none() && named.as_directory && !of_directory {
+        if is_directory.is_none() && split.as_directory && !of_directory {
             return Err(io::Error::new(
                 io::ErrorKind::NotADirectory,
                 "the destination has to be a directory that exists",
@@ -139,17 +139,17 @@ fn resolve_copy_destination(root: &Root, path: &str, of_directory: bool, placeme
         if is_directory == Some(false) && of_directory {
             return Err(io::Error::new(io::ErrorKind::NotADirectory, "cannot copy a directory onto a file"));
         }
-        let Some(name) = named.name.clone() else { return Err(Errno::ENOENT.into()) };
-        let parent = root.resolve_path(&named.parent, Links::Follow, Missing::Fail)?;
-        let own = CString::new(name.as_bytes())?;
-        match nix::fcntl::readlinkat(&parent, own.as_c_str()) {
-            // What it leads to is what is replaced or made.
+        let Some(name) = split.name.clone() else { return Err(Errno::ENOENT.into()) };
+        let parent = root.resolve_path(&split.parent, Links::Follow, Missing::Fail)?;
+        let entry_name = CString::new(name.as_bytes())?;
+        match nix::fcntl::readlinkat(&parent, entry_name.as_c_str()) {
+            // Follow the symlink: its target is replaced or created.
             Ok(link) => {
                 let link = link.into_string().map_err(|_| io::Error::other("the link target is not UTF-8"))?;
-                named = SplitPath::from_link_target(&named.parent, &link);
-                path = named.path();
+                split = SplitPath::from_link_target(&split.parent, &link);
+                path = split.path();
             }
-            Err(_) => return Ok(Target { directory: named.parent, name: Some(name) }),
+            Err(_) => return Ok(Target { directory: split.parent, name: Some(name) }),
         }
     }
     Err(Errno::ELOOP.into())
@@ -164,7 +164,7 @@ struct Unpacker {
     owners: Owners,
     /// Whether a directory may replace a non-directory and vice versa.
     replaces: bool,
-    /// The directory of the entry before, which is often that of the next.
+    /// The previous entry's parent directory, cached because the next entry often shares it.
     parent: Option<(String, OwnedFd)>,
     /// Directory modification times, which are set last, after all entries are written.
     times: Vec<(String, (i64, u32))>,
@@ -204,7 +204,7 @@ impl Unpacker {
 
     fn unpack_entry(&mut self, archive: &mut Archive<impl BufRead>, entry: &Entry) -> io::Result<()> {
         let mut steps = self.rebase_entry_path(path_components(&entry.path)?);
-        // The directory that is there already.
+        // The entry is the destination directory itself, which already exists.
         let Some(name) = steps.pop() else { return Ok(()) };
         let parent = format!("{}/{}", self.directory.trim_end_matches('/'), steps.join("/"));
         let path = format!("{}/{name}", parent.trim_end_matches('/'));
@@ -224,27 +224,28 @@ impl Unpacker {
             self.left_out += 1;
             return Ok(());
         }
-        if self.parent.as_ref().is_none_or(|(known, _)| *known != parent) {
+        if self.parent.as_ref().is_none_or(|(cached, _)| *cached != parent) {
             let found = self.root.resolve_path(&parent, Links::Follow, Missing::MakeDirectory)?;
             self.parent = Some((parent, found));
         }
         let Some((_, parent)) = &self.parent else { return Ok(()) };
-        let own = CString::new(name)?;
-        let present = fstatat(parent, own.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
-        let merges = remove_conflicting_entry(parent, &own, present.as_ref(), kind == Kind::Directory, self.replaces)?;
+        let entry_name = CString::new(name)?;
+        let present = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
+        let merges =
+            remove_conflicting_entry(parent, &entry_name, present.as_ref(), kind == Kind::Directory, self.replaces)?;
         let private = Mode::S_IRUSR | Mode::S_IWUSR;
-        let mknod = |kind, device| mknodat(parent, own.as_c_str(), kind, private, device);
+        let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, private, device);
         match kind {
             Kind::Directory if merges => {}
-            Kind::Directory => mkdirat(parent, own.as_c_str(), Mode::S_IRWXU)?,
+            Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let file = File::from(openat(parent, own.as_c_str(), flags, private)?);
+                let file = File::from(openat(parent, entry_name.as_c_str(), flags, private)?);
                 write_content(archive, entry, &file)?;
                 return self.apply_attributes(entry, attributes::Target::Open(file.as_fd()));
             }
-            Kind::Symlink => symlinkat(entry.link.as_slice(), parent, own.as_c_str())?,
-            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &own),
+            Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
+            Kind::HardLink => return self.create_hard_link(&entry.link, parent, &entry_name),
             Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
             Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
             Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
@@ -287,20 +288,20 @@ impl Unpacker {
     }
 
     /// Creates a hard link to a previously unpacked file.
-    fn create_hard_link(&self, first: &[u8], parent: &OwnedFd, own: &CString) -> io::Result<()> {
+    fn create_hard_link(&self, first: &[u8], parent: &OwnedFd, entry_name: &CString) -> io::Result<()> {
         let missing = || io::Error::new(io::ErrorKind::InvalidData, "it is a hard link to a file that does not exist");
         let mut first = self.rebase_entry_path(path_components(first)?);
         let name = CString::new(first.pop().ok_or_else(missing)?)?;
         let path = format!("{}/{}", self.directory.trim_end_matches('/'), first.join("/"));
         let directory = self.root.resolve_path(&path, Links::Follow, Missing::Fail).map_err(|_| missing())?;
-        // Should it be a symbolic link, then that gets the name, and not what it leads to.
-        match linkat(&directory, name.as_c_str(), parent, own.as_c_str(), AtFlags::empty()) {
+        // If the source is a symlink, link to the symlink itself and not to its target.
+        match linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty()) {
             Err(Errno::ENOENT) => Err(missing()),
             linked => Ok(linked?),
         }
     }
 
-    /// Sets the times of directories, where these are still what was unpacked. Returns how many devices were left out.
+    /// Sets the times of the unpacked directories that have not been replaced since. Returns the number of skipped devices.
     fn restore_directory_times(self) -> usize {
         for (path, time) in self.times.iter().rev() {
             if let Ok(found) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
@@ -325,12 +326,12 @@ fn write_content(archive: &mut Archive<impl BufRead>, entry: &Entry, file: &File
 /// and non-directories may replace each other.
 fn remove_conflicting_entry(
     parent: &OwnedFd,
-    own: &CString,
+    entry_name: &CString,
     present: Option<&FileStat>,
     by_directory: bool,
     replaces: bool,
 ) -> io::Result<bool> {
-    let refused = |words: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, words));
+    let refused = |message: &str| Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     let Some(present) = present else { return Ok(false) };
     let is_directory = file_type_of(present) == SFlag::S_IFDIR;
     match (is_directory, by_directory) {
@@ -339,11 +340,11 @@ fn remove_conflicting_entry(
         (false, true) if !replaces => return refused("cannot overwrite a non-directory with a directory"),
         _ => {}
     }
-    match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(own.as_bytes())) {
+    match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(entry_name.as_bytes())) {
         Ok(()) => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-            let words = "device or resource busy: something is mounted there, and cannot be replaced";
-            Err(io::Error::new(io::ErrorKind::ResourceBusy, words))
+            let message = "device or resource busy: something is mounted there, and cannot be replaced";
+            Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
         }
         Err(error) => Err(error),
     }

@@ -78,11 +78,11 @@ fn run_activator_loop(roots: &Roots, id: &str) -> io::Result<()> {
     let program = std::env::current_exe()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
     let path = roots.container_paths(id).api_socket();
     let inode = || fs::metadata(&path).map(|found| found.ino()).ok();
-    let own = inode();
+    let initial_inode = inode();
     let (mut api, mut next_start) = (None::<Child>, Instant::now());
     kernel::trim_memory();
     // The container's teardown removes the socket.
-    while own.is_some() && inode() == own {
+    while initial_inode.is_some() && inode() == initial_inode {
         api.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         let may_start = api.is_none() && Instant::now() >= next_start;
         let mut watched: Vec<_> =

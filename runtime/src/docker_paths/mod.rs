@@ -50,15 +50,17 @@ impl Roots {
             Source::Host if !in_user_namespace() => {}
             _ => return None,
         }
-        let (problem, own) = match self.translate_docker_data_path(source, read_only) {
-            Some(own) if own.exists() && own != source => ("holds Docker's data, not skep's", own),
+        let (problem, skep_path) = match self.translate_docker_data_path(source, read_only) {
+            Some(skep_path) if skep_path.exists() && skep_path != source => {
+                ("holds Docker's data, not skep's", skep_path)
+            }
             None if is_docker_socket(source) => ("belongs to another daemon on this host", self.api_socket()),
             _ => return None,
         };
         Some(format!(
             "{} {problem}, and is mounted as it is. To use skep, mount {} instead.",
             source.display(),
-            own.display()
+            skep_path.display()
         ))
     }
 
@@ -89,9 +91,9 @@ impl Roots {
     fn is_skep_socket(&self, source: &Path) -> bool {
         // `skep api` lists the sockets of its --listen flags there.
         let others = fs::read_to_string(self.run_root.join("docker-sockets")).unwrap_or_default();
-        let own: Vec<PathBuf> = others.lines().map(PathBuf::from).chain([self.api_socket()]).collect();
+        let skep_sockets: Vec<PathBuf> = others.lines().map(PathBuf::from).chain([self.api_socket()]).collect();
         let spellings = [Some(source.to_owned()), fs::read_link(source).ok(), fs::canonicalize(source).ok()];
-        spellings.into_iter().flatten().any(|path| own.contains(&path))
+        spellings.into_iter().flatten().any(|path| skep_sockets.contains(&path))
     }
 
     /// The equivalent of a path in Docker's data directory. The whole directory has one only if it is mounted read-only: a nested

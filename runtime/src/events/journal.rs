@@ -1,7 +1,7 @@
 //! Appends events to the journal file and rotates it.
 //!
-//! An event is one write(2) to the end of the file, so that those of several writers never mix. It begins with a newline,
-//! too: where a full disk has cut the one before it, only that one is lost.
+//! Each event is appended with a single write(2), so events of concurrent writers never interleave. It also starts with a newline, so if a
+//! full disk truncated the previous event, only that one is lost.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -90,7 +90,7 @@ impl Journal {
     /// longer.
     fn rotate(&self) {
         let Ok(Some(_lock)) = FileLock::try_exclusive(&self.directory.join("lock")) else { return };
-        // It may have been done just before the lock was had.
+        // Check again: another process may have rotated the file just before the lock was acquired.
         if fs::metadata(self.current_file_path()).is_ok_and(|status| status.len() >= SIZE_MAX) {
             fs::rename(self.current_file_path(), self.rotated_file_path()).ok();
         }

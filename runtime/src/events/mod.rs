@@ -29,7 +29,7 @@ use crate::records::config::{ContainerRecord, MountPoint, MountType};
 use crate::records::roots::ContainerPaths;
 use crate::runtime::Runtime;
 
-/// Something that happened.
+/// An entry in the event journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The time of the event.
@@ -45,7 +45,7 @@ pub struct Event {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// What an event is about.
+/// The type of object that an event concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Subject {
@@ -72,7 +72,7 @@ impl Subject {
 }
 
 impl Runtime {
-    /// The journal of this machine's events.
+    /// This host's event journal.
     pub fn journal(&self) -> Journal {
         Journal::new(self.roots())
     }
@@ -83,18 +83,23 @@ fn to_attribute_map<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String
 }
 
 impl Journal {
-    /// Records a container event; `more` adds attributes to its labels, image and name.
-    pub fn record_container_event(&self, record: &ContainerRecord, action: &str, more: &[(&str, &str)]) {
-        let mut said = record.resolved.labels.clone();
-        said.extend(more.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
-        said.extend(to_attribute_map([("image", &record.config.image), ("name", &record.name)]));
-        self.record(Subject::Container, action, &record.id, said);
+    /// Records a container event; `extra` adds attributes to its labels, image and name.
+    pub fn record_container_event(&self, record: &ContainerRecord, action: &str, extra: &[(&str, &str)]) {
+        let mut attributes = record.resolved.labels.clone();
+        attributes.extend(extra.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        attributes.extend(to_attribute_map([("image", &record.config.image), ("name", &record.name)]));
+        self.record(Subject::Container, action, &record.id, attributes);
     }
 
     /// As [`Self::record_container_event`], for callers that do not have the container's record in memory.
-    pub(crate) fn record_container_event_from_disk(&self, paths: &ContainerPaths, action: &str, more: &[(&str, &str)]) {
+    pub(crate) fn record_container_event_from_disk(
+        &self,
+        paths: &ContainerPaths,
+        action: &str,
+        extra: &[(&str, &str)],
+    ) {
         match files::load_json::<ContainerRecord>(&paths.config_file()) {
-            Ok(Some(record)) => self.record_container_event(&record, action, more),
+            Ok(Some(record)) => self.record_container_event(&record, action, extra),
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, action, "cannot write the event to the journal"),
         }
@@ -102,9 +107,9 @@ impl Journal {
 
     /// Records an image event. The image is identified by its ID, or by its name for a pull.
     pub fn record_image_event(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
-        let mut said = labels.clone();
-        said.extend(to_attribute_map([("name", name)]));
-        self.record(Subject::Image, action, id, said);
+        let mut attributes = labels.clone();
+        attributes.extend(to_attribute_map([("name", name)]));
+        self.record(Subject::Image, action, id, attributes);
     }
 
     /// Records a prune and the number of bytes it reclaimed.
@@ -112,23 +117,26 @@ impl Journal {
         self.record(subject, "prune", "", to_attribute_map([("reclaimed", reclaimed.to_string().as_str())]));
     }
 
-    /// A network of this machine was made or removed.
+    /// Records the creation or removal of a local network.
     pub fn network(&self, action: &str, network: &NetworkDefinition) {
-        let said = to_attribute_map([("name", network.name.as_str()), ("type", network.driver.name())]);
-        self.record(Subject::Network, action, network.id.as_str(), said);
+        let attributes = to_attribute_map([("name", network.name.as_str()), ("type", network.driver.name())]);
+        self.record(Subject::Network, action, network.id.as_str(), attributes);
     }
 
     /// Records that a container connected to or disconnected from its networks.
     pub(crate) fn record_endpoint_events(&self, action: &str, sandbox: &Sandbox) {
-        for leg in sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE) {
-            let driver = if leg.overlay { "overlay" } else { leg.driver().name() };
-            let said =
-                to_attribute_map([("container", sandbox.id.as_str()), ("name", &leg.network_name), ("type", driver)]);
-            self.record(Subject::Network, action, leg.network.as_str(), said);
+        for endpoint in sandbox.endpoints.iter().filter(|endpoint| endpoint.network_name != GATEWAY_BRIDGE) {
+            let driver = if endpoint.overlay { "overlay" } else { endpoint.driver().name() };
+            let attributes = to_attribute_map([
+                ("container", sandbox.id.as_str()),
+                ("name", &endpoint.network_name),
+                ("type", driver),
+            ]);
+            self.record(Subject::Network, action, endpoint.network.as_str(), attributes);
         }
     }
 
-    /// A volume was made or removed.
+    /// Records the creation or removal of a volume.
     pub(crate) fn record_volume_event(&self, action: &str, name: &str) {
         self.record(Subject::Volume, action, name, to_attribute_map([("driver", "local")]));
     }
@@ -137,22 +145,22 @@ impl Journal {
     pub(crate) fn record_volume_mount_events(&self, record: &ContainerRecord) {
         for (name, point) in volume_mounts(record) {
             let writable = if point.read_only { "false" } else { "true" };
-            let said = [
+            let attributes = [
                 ("container", record.id.as_str()),
                 ("destination", &point.target),
                 ("driver", "local"),
                 ("propagation", ""),
                 ("read/write", writable),
             ];
-            self.record(Subject::Volume, "mount", name, to_attribute_map(said));
+            self.record(Subject::Volume, "mount", name, to_attribute_map(attributes));
         }
     }
 
     /// Records that a container's volumes were unmounted.
     pub(crate) fn record_volume_unmount_events(&self, record: &ContainerRecord) {
         for (name, _) in volume_mounts(record) {
-            let said = to_attribute_map([("container", &record.id), ("driver", "local")]);
-            self.record(Subject::Volume, "unmount", name, said);
+            let attributes = to_attribute_map([("container", &record.id), ("driver", "local")]);
+            self.record(Subject::Volume, "unmount", name, attributes);
         }
     }
 }

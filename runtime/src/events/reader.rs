@@ -1,6 +1,6 @@
 //! Reads and follows the event journal while it is being written.
 //!
-//! Follows rotation: the file that was rotated away is read on, since a writer may have opened it before.
+//! Follows rotation: the rotated file is still read, since a writer may have opened it before the rotation.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -46,7 +46,7 @@ struct JournalFile {
 }
 
 impl JournalFile {
-    /// Reads on to the end.
+    /// Reads from the current position to the end of the file.
     fn read(&mut self, found: &mut Vec<Event>) -> io::Result<()> {
         // At end of file the buffer is empty, so a waiting reader need not keep one.
         let mut reader = BufReader::new(&self.file);
@@ -54,7 +54,7 @@ impl JournalFile {
             if !self.line.ends_with(b"\n") {
                 return Ok(());
             }
-            // What a full disk has cut, and what a newer release tells of things that are not known here, is left out.
+            // Skip lines truncated by a full disk, and events of unknown types from a newer release.
             found.extend(serde_json::from_slice(&self.line));
             self.line.clear();
         }
@@ -118,13 +118,13 @@ impl EventReader {
 
     fn read_new_events(&mut self) -> Result<()> {
         let mut found = Vec::new();
-        let known = self.parts.len();
+        let previous_count = self.parts.len();
         let appeared = self.open_new_files()?;
         self.parts.extend(appeared);
         for part in &mut self.parts {
             part.read(&mut found).map_err(Error::file_error("read", self.journal.current_file_path()))?;
         }
-        if self.parts.len() > known {
+        if self.parts.len() > previous_count {
             self.parts.drain(..self.parts.len().saturating_sub(ACTIVE_FILES));
         }
         found.retain(|event| {
@@ -142,7 +142,7 @@ impl Follow for EventReader {
 
     fn try_next(&mut self) -> Result<Read<Event>> {
         if self.ready.is_empty() && !self.ended {
-            // Before the look, so that a change after it shows.
+            // Discard notifications before reading, so that a change after the read is noticed.
             if let Some(watch) = &mut self.watch {
                 watch.discard_pending_events();
             }
@@ -161,9 +161,10 @@ impl Follow for EventReader {
     }
 
     fn patience(&self) -> Duration {
-        let left = self.until.map(|until| Duration::try_from(until.duration_since(process::now())).unwrap_or_default());
-        // The moment itself still counts.
-        left.map_or(LOOK_AGAIN, |left| LOOK_AGAIN.min(left + Duration::from_millis(1)))
+        let remaining =
+            self.until.map(|until| Duration::try_from(until.duration_since(process::now())).unwrap_or_default());
+        // `until` is inclusive, so wait until just after it.
+        remaining.map_or(LOOK_AGAIN, |remaining| LOOK_AGAIN.min(remaining + Duration::from_millis(1)))
     }
 }
 

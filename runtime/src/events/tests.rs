@@ -20,16 +20,16 @@ fn journal() -> (TempDir, Journal) {
     (directory, Journal::new(&roots))
 }
 
-fn tell(journal: &Journal, time: Timestamp, id: &str) {
+fn append_event(journal: &Journal, time: Timestamp, id: &str) {
     let (action, id) = ("create".to_owned(), id.to_owned());
     journal.append(Event { time, subject: Subject::Volume, action, id, attributes: BTreeMap::new() }).unwrap();
 }
 
-fn say(journal: &Journal, id: &str) {
+fn record_event(journal: &Journal, id: &str) {
     journal.record(Subject::Volume, "create", id, BTreeMap::new());
 }
 
-/// What is there now.
+/// The IDs of the events that are available now.
 fn ids(reader: &mut EventReader) -> Vec<String> {
     let mut ids = Vec::new();
     while let Read::Entry(event) = reader.try_next().unwrap() {
@@ -43,62 +43,62 @@ fn past(journal: &Journal) -> EventReader {
 }
 
 #[test]
-fn events_are_read_from_a_moment_on_and_up_to_one() {
+fn events_are_filtered_by_since_and_until() {
     let (_directory, journal) = journal();
-    // Who wrote at the same time did not wait for each other.
+    // Concurrent writers may append events out of order.
     for seconds in [10, 30, 20, 40] {
-        tell(&journal, Timestamp::from_second(seconds).unwrap(), &seconds.to_string());
+        append_event(&journal, Timestamp::from_second(seconds).unwrap(), &seconds.to_string());
     }
     let read = |since: Option<i64>, until: Option<i64>| {
         let moment = |seconds: Option<i64>| seconds.map(|seconds| Timestamp::from_second(seconds).unwrap());
         let mut reader = journal.read(moment(since), moment(until)).unwrap();
         (ids(&mut reader), reader.try_next().unwrap() == Read::End)
     };
-    let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    assert_eq!(read(Some(20), None), (words(&["20", "30", "40"]), false));
-    assert_eq!(read(None, Some(30)), (words(&["10", "20", "30"]), true));
-    assert_eq!(read(Some(11), Some(29)), (words(&["20"]), true));
-    assert_eq!(read(None, None), (words(&[]), false));
+    let strings = |strings: &[&str]| strings.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+    assert_eq!(read(Some(20), None), (strings(&["20", "30", "40"]), false));
+    assert_eq!(read(None, Some(30)), (strings(&["10", "20", "30"]), true));
+    assert_eq!(read(Some(11), Some(29)), (strings(&["20"]), true));
+    assert_eq!(read(None, None), (strings(&[]), false));
 }
 
 #[test]
-fn a_reader_that_waits_sees_what_comes_and_ends_at_its_moment() {
+fn event_follower_gets_new_events_and_stops_at_until() {
     let (_directory, journal) = journal();
-    say(&journal, "before");
-    let begun = process::now();
-    let end = begun + Duration::from_millis(300);
+    record_event(&journal, "before");
+    let started = process::now();
+    let end = started + Duration::from_millis(300);
     let reader = journal.read(None, None).unwrap();
     let ending = journal.read(Some(Timestamp::UNIX_EPOCH), Some(end)).unwrap();
-    // It has happened before the end, however late it is told.
-    tell(&journal, begun, "after");
+    // The event's timestamp is before `end`, however late it is written.
+    append_event(&journal, started, "after");
     assert_eq!(reader.take(1).map(|event| event.unwrap().id).collect::<Vec<_>>(), ["after"]);
     assert_eq!(ending.map(|event| event.unwrap().id).collect::<Vec<_>>(), ["before", "after"]);
     assert!(process::now() > end);
 }
 
 #[test]
-fn a_torn_line_costs_itself_only() {
+fn torn_journal_line_loses_only_that_event() {
     let (_directory, journal) = journal();
-    say(&journal, "one");
+    record_event(&journal, "one");
     let mut file = File::options().append(true).open(journal.current_file_path()).unwrap();
     let mut following = past(&journal);
     assert_eq!(ids(&mut following), ["one"]);
     file.write_all(b"\n{\"time\":\"2026-01-01T0").unwrap();
     assert!(ids(&mut following).is_empty());
-    say(&journal, "two");
+    record_event(&journal, "two");
     file.write_all(b"\xff\0garbage\n{\"time\":\"2026-01-01T00:00:00Z\",\"subject\":\"comet\"}\n").unwrap();
-    say(&journal, "three");
+    record_event(&journal, "three");
     assert_eq!(ids(&mut following), ["two", "three"]);
     assert_eq!(ids(&mut past(&journal)), ["one", "two", "three"]);
 }
 
 #[test]
-fn rotation_bounds_the_journal_and_a_follower_loses_nothing() {
+fn event_journal_rotation_bounds_size_and_follower_loses_no_events() {
     let (_directory, journal) = journal();
     let text = BTreeMap::from([("text".to_owned(), "x".repeat(100))]);
     let mut following = past(&journal);
     let mut read = Vec::new();
-    // Enough for one rotation, whoever is how slow.
+    // Enough events for one rotation, regardless of scheduling.
     let (writers, each) = (4, 2_000);
     std::thread::scope(|scope| {
         let write = |writer: usize| {
@@ -129,7 +129,7 @@ fn rotation_bounds_the_journal_and_a_follower_loses_nothing() {
 }
 
 #[test]
-fn long_texts_are_left_out_of_what_is_too_long() {
+fn oversized_event_drops_long_attributes_and_truncates_action() {
     let (_directory, journal) = journal();
     let attributes = BTreeMap::from([("name".to_owned(), "web".to_owned()), ("text".to_owned(), "é".repeat(1 << 20))]);
     journal.record(Subject::Container, &format!("exec_create: {}", "é".repeat(1 << 20)), "c", attributes);
@@ -139,9 +139,9 @@ fn long_texts_are_left_out_of_what_is_too_long() {
 }
 
 #[test]
-fn who_cannot_write_goes_on() {
+fn event_journal_write_failure_is_not_fatal() {
     let (directory, journal) = journal();
     fs::write(directory.path().join("run"), "in the way").unwrap();
-    say(&journal, "lost");
+    record_event(&journal, "lost");
     assert!(journal.read(None, None).is_err());
 }

@@ -18,7 +18,7 @@ const PRE_EXEC_CAPABILITIES: [u32; 7] = [0, 1, 6, 7, 8, 23, SYS_RESOURCE];
 /// A process's capability sets, see capabilities(7). Bit N stands for capability N.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Sets {
-    /// More than these can never be gained.
+    /// The bounding set: no other capability can ever be gained.
     pub(crate) bounding: u64,
     pub(crate) effective: u64,
     pub(crate) permitted: u64,
@@ -30,9 +30,9 @@ pub(crate) struct Sets {
 /// The capabilities granted to a process.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Grant {
-    /// These if it runs as root, and none otherwise.
+    /// These capabilities if the process runs as root, otherwise none.
     ToRoot(u64),
-    /// Exactly these.
+    /// Exactly these capability sets.
     Sets(Sets),
 }
 
@@ -41,8 +41,8 @@ impl Grant {
     pub(crate) fn capability_sets_for_user(&self, uid: u32) -> Sets {
         match *self {
             Self::ToRoot(set) => {
-                let held = if uid == 0 { set } else { 0 };
-                Sets { bounding: set, effective: held, permitted: held, ..Sets::default() }
+                let granted = if uid == 0 { set } else { 0 };
+                Sets { bounding: set, effective: granted, permitted: granted, ..Sets::default() }
             }
             Self::Sets(sets) => sets,
         }
@@ -69,18 +69,18 @@ pub(crate) fn resolve_available_capabilities(
     privileged: bool,
     warnings: &mut Vec<String>,
 ) -> Result<u64> {
-    let wanted: Vec<u32> = if privileged || names.iter().any(|name| name.eq_ignore_ascii_case("ALL")) {
+    let requested: Vec<u32> = if privileged || names.iter().any(|name| name.eq_ignore_ascii_case("ALL")) {
         (0..64).take_while(|number| sys::has_bounding_capability(*number).is_ok()).collect()
     } else {
         names.iter().map(|name| parse_capability_name(name)).collect::<Result<_>>()?
     };
     let mut set = 0;
     let mut missing = Vec::new();
-    for capability in wanted {
+    for capability in requested {
         match sys::has_bounding_capability(capability) {
             Ok(true) => set |= 1u64 << capability,
             Ok(false) => missing.push(capability_name(capability)),
-            // A capability newer than this kernel protects nothing on it.
+            // Ignore a capability that is newer than this kernel: it guards nothing here.
             Err(_) => {}
         }
     }
@@ -93,21 +93,21 @@ pub(crate) fn resolve_available_capabilities(
     Ok(set)
 }
 
-/// Permanently drops every capability that neither the program nor the pre-exec setup needs. `more` is an extra one
+/// Permanently drops every capability that neither the program nor the pre-exec setup needs. `extra` is an extra one
 /// that the setup needs.
-pub(crate) fn drop_unneeded_capabilities(program: &Sets, more: Option<u32>) -> io::Result<()> {
-    let of_the_way = PRE_EXEC_CAPABILITIES.into_iter().chain(more).filter(|number| is_in_bounding_set(*number));
-    let held = of_the_way.fold(program.permitted | program.inheritable, |held, number| held | 1 << number);
-    // Root would have the whole set back from the next program that it executes.
+pub(crate) fn drop_unneeded_capabilities(program: &Sets, extra: Option<u32>) -> io::Result<()> {
+    let pre_exec = PRE_EXEC_CAPABILITIES.into_iter().chain(extra).filter(|number| is_in_bounding_set(*number));
+    let retained = pre_exec.fold(program.permitted | program.inheritable, |retained, number| retained | 1 << number);
+    // Otherwise root would regain the full set at its next exec.
     limit_bounding_set(program.bounding)?;
-    sys::set_capabilities(held, held, 0)
+    sys::set_capabilities(retained, retained, 0)
 }
 
 /// Sets this process's capabilities, which must be in its bounding set.
 pub(crate) fn apply_capability_sets(sets: &Sets) -> io::Result<()> {
     sys::clear_ambient_capabilities()?;
     sys::set_capabilities(sets.effective, sets.permitted, sets.inheritable)?;
-    // The kernel has no others there.
+    // The kernel allows only ambient capabilities that are both permitted and inheritable.
     let ambient = sets.ambient & sets.permitted & sets.inheritable;
     (0..64).filter(|number| ambient & (1 << number) != 0).try_for_each(sys::raise_ambient_capability)
 }
@@ -115,17 +115,17 @@ pub(crate) fn apply_capability_sets(sets: &Sets) -> io::Result<()> {
 fn capability_name(capability: u32) -> String {
     caps::all()
         .into_iter()
-        .find(|known| u32::from(known.index()) == capability)
-        .map_or_else(|| format!("capability {capability}"), |known| known.to_string())
+        .find(|candidate| u32::from(candidate.index()) == capability)
+        .map_or_else(|| format!("capability {capability}"), |candidate| candidate.to_string())
 }
 
-/// Removes everything else from the bounding set, for good.
+/// Permanently drops all capabilities except `keep` from the bounding set.
 pub(crate) fn limit_bounding_set(keep: u64) -> io::Result<()> {
     for capability in 0..64 {
         match sys::has_bounding_capability(capability) {
             Ok(true) if keep & (1 << capability) == 0 => sys::drop_bounding_capability(capability)?,
             Ok(_) => {}
-            // Past the last one the kernel knows.
+            // Past the last capability that the kernel supports.
             Err(_) => break,
         }
     }
@@ -139,7 +139,7 @@ mod tests {
     use crate::kernel::default_capabilities;
 
     #[test]
-    fn dockers_set_is_the_known_bit_mask() {
+    fn default_capabilities_match_docker_bit_mask() {
         let set = default_capabilities()
             .iter()
             .map(|name| parse_capability_name(name).unwrap())
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_root_gets_what_is_granted_to_root() {
+    fn non_root_user_gets_only_the_bounding_capability_set() {
         let grant = Grant::ToRoot(6);
         assert_eq!(
             grant.capability_sets_for_user(0),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn names_come_in_every_form() {
+    fn capability_names_parse_in_any_case_with_optional_prefix() {
         assert_eq!(parse_capability_name("net_admin").unwrap(), 12);
         assert_eq!(parse_capability_name("CAP_NET_ADMIN").unwrap(), 12);
         assert!(parse_capability_name("CAP_FLY").is_err());

@@ -24,21 +24,21 @@ pub struct KernelConfig {
     pub filter_dir: PathBuf,
     /// The root file system.
     pub rootfs: Rootfs,
-    /// The first process.
+    /// The container's main process.
     pub process: Process,
-    /// The first process is an init, which starts `process`, hands signals on to it and reaps orphans.
+    /// Whether PID 1 is an init that starts `process`, forwards signals to it and reaps orphans.
     #[serde(default)]
     pub init: bool,
-    /// Host name; only set in a UTS namespace of the container's own.
+    /// Host name; only set in a private UTS namespace.
     #[serde(default)]
     pub hostname: Option<String>,
-    /// NIS domain name; only set in a UTS namespace of the container's own.
+    /// NIS domain name; only set in a private UTS namespace.
     #[serde(default)]
     pub domainname: Option<String>,
-    /// Which namespaces are the container's own.
+    /// Which namespaces are private to the container.
     #[serde(default)]
     pub namespaces: Namespaces,
-    /// Mounts asked for by the user, on top of the standard ones. Order does not matter.
+    /// Mounts requested by the user, in addition to the standard ones. Order does not matter.
     #[serde(default)]
     pub mounts: Vec<Mount>,
     /// Files put into the root file system by a bind mount (resolv.conf, hosts, hostname).
@@ -68,7 +68,7 @@ pub struct KernelConfig {
     /// The SELinux label of its processes; empty if they have no label of their own.
     #[serde(default)]
     pub label: String,
-    /// Devices beside the default ones.
+    /// Devices in addition to the default ones.
     #[serde(default)]
     pub devices: Vec<Device>,
     /// Device nodes created in the container, independently of the host's.
@@ -77,7 +77,7 @@ pub struct KernelConfig {
     /// OCI hooks: host programs that run while the container is created.
     #[serde(default)]
     pub hooks: Vec<Hook>,
-    /// Full access: every capability and device there is, no filter, writable `/sys`.
+    /// Full access: all capabilities and devices, no seccomp filter, writable `/sys`.
     ///
     /// The lists `masked_paths` and `read_only_paths` have to be left empty by the caller.
     #[serde(default)]
@@ -100,7 +100,7 @@ pub struct KernelConfig {
 pub struct Rootfs {
     /// Directory that holds the layers; the names in `lower` are relative to it.
     pub lower_base: PathBuf,
-    /// Layer directories, topmost first. Relative to `lower_base`, short names make room for more.
+    /// Layer directories, topmost first. They are relative to `lower_base`, because shorter names allow more layers.
     pub lower: Vec<String>,
     /// Writable directory; created when missing.
     pub upper: PathBuf,
@@ -120,7 +120,7 @@ pub struct Rootfs {
     pub label: String,
 }
 
-/// A process, either a container's first one or one executed in it later.
+/// A container's main process or an exec process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// Program and arguments; the program is looked up in the `PATH` of `env`.
@@ -129,7 +129,7 @@ pub struct Process {
     pub env: Vec<String>,
     /// Working directory inside the container.
     pub cwd: String,
-    /// Whom the process runs as.
+    /// The user that the process runs as.
     #[serde(default)]
     pub user: User,
     /// Capabilities, as `CAP_CHOWN` or `CHOWN`. See [`default_capabilities`].
@@ -154,19 +154,19 @@ pub struct Process {
     pub umask: Option<u32>,
 }
 
-/// Whom a process runs as.
+/// The user that a process runs as.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// `user`, `user:group`, `uid`, `uid:gid`…, resolved in the container's own /etc/passwd and
     /// /etc/group. Empty means root.
     #[serde(default)]
     pub spec: String,
-    /// More groups: names or numbers (`--group-add`).
+    /// Supplementary groups: names or numbers (`--group-add`).
     #[serde(default)]
     pub additional_groups: Vec<String>,
 }
 
-/// One limit as of setrlimit(2): `--ulimit`.
+/// A setrlimit(2) limit: `--ulimit`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
     /// Name without prefix, lower case: `nofile`, `core`…
@@ -181,12 +181,12 @@ pub struct Ulimit {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Namespace {
-    /// A new one for this container.
+    /// A new namespace for this container.
     #[default]
     Private,
-    /// The one the shim runs in.
+    /// The shim's namespace.
     Host,
-    /// The one bound or linked at this path.
+    /// The namespace bind-mounted or linked at this path.
     Path(PathBuf),
 }
 
@@ -214,7 +214,7 @@ pub struct Namespaces {
     pub user: Option<OwnIds>,
 }
 
-/// A mount asked for by the user.
+/// A mount requested by the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     /// Absolute path inside the container; created when missing.
@@ -246,7 +246,7 @@ pub enum MountKind {
         /// Submounts stay writable even if this mount is read-only.
         #[serde(default)]
         writable_below: bool,
-        /// Do not follow set-user-id bits (volumes follow them).
+        /// Ignore set-user-ID bits (volumes honour them).
         #[serde(default)]
         nosuid: bool,
         /// Device nodes cannot be used.
@@ -261,7 +261,7 @@ pub enum MountKind {
     },
     /// An image's files, read-only.
     Image {
-        /// Its layers.
+        /// The image's layers.
         layers: Layers,
         /// The path in the image to mount; empty for the whole image.
         #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -269,7 +269,7 @@ pub enum MountKind {
     },
     /// A file system in memory.
     Tmpfs {
-        /// Comma-separated options as of mount(8) (`size=64m,mode=1777,noexec`).
+        /// Comma-separated mount(8) options (`size=64m,mode=1777,noexec`).
         #[serde(default)]
         options: String,
     },
@@ -327,9 +327,9 @@ pub struct MemoryFile {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Shm {
-    /// A tmpfs of its own, of this many bytes.
+    /// A private tmpfs of this many bytes.
     Private(u64),
-    /// The host's, or one that several containers have.
+    /// The host's `/dev/shm`, or one shared by several containers.
     Path(PathBuf),
     /// No `/dev/shm` is mounted.
     Missing,
@@ -341,14 +341,14 @@ impl Default for Shm {
     }
 }
 
-/// Which profile of AppArmor.
+/// The AppArmor profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AppArmor {
-    /// Docker's default one, which is loaded where it is missing.
+    /// Docker's default profile, which is loaded if it is missing.
     #[default]
     Default,
-    /// None.
+    /// No profile.
     Unconfined,
     /// A profile that the host's administrator has loaded.
     Profile(String),
@@ -378,7 +378,7 @@ pub struct Device {
     pub permissions: String,
 }
 
-/// A device node of the container's own.
+/// A device node created inside the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceNode {
     /// Path inside the container, below `/dev`.
@@ -399,18 +399,18 @@ pub struct DeviceNode {
     pub gid: Option<u32>,
 }
 
-/// A program of the host, run while the container is made. It finds the container's state, as JSON, at its standard input.
+/// A host program run during container creation. It receives the container's state as JSON on standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
     /// The stage at which the hook runs.
     pub stage: HookStage,
     /// Absolute path on the host.
     pub path: PathBuf,
-    /// Its arguments, its own name first.
+    /// The arguments, starting with `argv[0]`.
     pub args: Vec<String>,
     /// `NAME=value`
     pub env: Vec<String>,
-    /// Seconds until it is killed, and the start fails; `None` is never.
+    /// Seconds until the hook is killed and the start fails; `None` means no timeout.
     pub timeout: Option<i64>,
 }
 
@@ -420,15 +420,15 @@ pub struct Hook {
 pub enum HookStage {
     /// On the host, once the container's namespaces exist. An older name for `CreateRuntime`.
     Prestart,
-    /// On the host, once the container's namespaces are there.
+    /// On the host, once the container's namespaces exist.
     CreateRuntime,
-    /// In the container's namespaces, before its root file system is the root.
+    /// In the container's namespaces, before `pivot_root`.
     CreateContainer,
     /// On the host, once the program runs.
     Poststart,
 }
 
-/// What a container's cgroups allow. What is `None` is not limited (or left as it is, in an update).
+/// A container's cgroup limits. `None` means unlimited (or unchanged, in an update).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CgroupLimits {
@@ -445,7 +445,7 @@ pub struct CgroupLimits {
     /// Microseconds in each real-time period that real-time processes may run (cgroup v1 only).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_rt_runtime: Option<u64>,
-    /// Length of a real-time period, microseconds; a second unless it says otherwise.
+    /// Length of a real-time period, microseconds; one second by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_rt_period: Option<u64>,
     /// Relative weight, 2 to 262144; 1024 is the default.
@@ -471,38 +471,38 @@ pub struct CgroupLimits {
 /// A container's I/O limit on one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockLimit {
-    /// Its device node on the host.
+    /// The device node on the host.
     pub device: PathBuf,
     /// What is limited.
     pub kind: BlockLimitKind,
-    /// Bytes or operations a second, or a weight from 10 to 1000; 0 takes a limit away.
+    /// Bytes or operations per second, or a weight from 10 to 1000; 0 removes the limit.
     pub value: u64,
 }
 
-/// What can be limited at a block device.
+/// The kinds of block device limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BlockLimitKind {
     /// Relative weight.
     Weight,
-    /// Bytes read a second.
+    /// Bytes read per second.
     ReadBytes,
-    /// Bytes written a second.
+    /// Bytes written per second.
     WriteBytes,
-    /// Reads a second.
+    /// Reads per second.
     Reads,
-    /// Writes a second.
+    /// Writes per second.
     Writes,
 }
 
-/// What a container's cgroups are made with.
+/// The settings with which a container's cgroups are created.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {
     /// Limits; they can be changed later.
     #[serde(flatten)]
     pub limits: CgroupLimits,
-    /// More device rules as of cgroup v1's `devices.allow` (`c 42:* rwm`).
+    /// Additional device rules in the format of cgroup v1's `devices.allow` (`c 42:* rwm`).
     pub device_rules: Vec<String>,
 }
 
@@ -557,17 +557,17 @@ pub fn default_masked_paths() -> Vec<String> {
 }
 
 /// The thermal throttle directory of each CPU, which would reveal its load. Not every host has them.
-fn thermal_throttle_paths(processors: &Path) -> Vec<String> {
-    let throttle = |processor: &str| processors.join(processor).join("thermal_throttle");
+fn thermal_throttle_paths(cpus: &Path) -> Vec<String> {
+    let throttle = |cpu: &str| cpus.join(cpu).join("thermal_throttle");
     if !throttle("cpu0").exists() {
         return Vec::new();
     }
-    let processors = std::fs::read_dir(processors).into_iter().flatten().flatten();
-    let throttles = processors.map(|entry| throttle(&entry.file_name().to_string_lossy()));
+    let cpus = std::fs::read_dir(cpus).into_iter().flatten().flatten();
+    let throttles = cpus.map(|entry| throttle(&entry.file_name().to_string_lossy()));
     throttles.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
 }
 
-/// The paths Docker lets a container that is not privileged only read.
+/// The paths that Docker makes read-only in an unprivileged container.
 pub fn default_read_only_paths() -> Vec<String> {
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"].map(str::to_owned).to_vec()
 }

@@ -48,26 +48,25 @@ pub enum Stdio {
         /// Standard error.
         stderr: Option<OwnedFd>,
     },
-    /// A new pseudo-terminal of the container; its master is handed back.
+    /// A new pseudo-terminal in the container; its master is returned to the caller.
     Terminal,
 }
 
-/// A container whose first process waits for [`start`]. That process is a child of the caller,
-/// who has to reap it.
+/// A container whose init process waits for [`start`]. That process is a child of the caller, which must reap it.
 pub struct Created {
-    /// The first process, as the caller sees it.
+    /// The init process's PID, in the caller's PID namespace.
     pub init_pid: i32,
-    /// Start time of the first process (field 22 of /proc/PID/stat, clock ticks since boot).
+    /// Start time of the init process (field 22 of /proc/PID/stat, clock ticks since boot).
     pub init_start_time: u64,
-    /// Master of the pseudo-terminal, if one was asked for.
+    /// Master of the pseudo-terminal, if one was requested.
     pub pty_master: Option<OwnedFd>,
     /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,
-    /// The container's files in memory, to be changed later.
+    /// Handle for updating the container's in-memory files later.
     pub(crate) memory_files: Option<MemoryFiles>,
     /// The enclosing fence, if any. It is the caller's child in place of the first process.
     pub(crate) fence_pid: Option<i32>,
-    made_by: Creator,
+    creator: Creator,
     channel: OwnedFd,
 }
 
@@ -90,12 +89,11 @@ impl std::fmt::Debug for Created {
     }
 }
 
-/// Makes the container up to the point where only its program has to be executed.
+/// Creates the container, up to the point where only the exec of its program remains.
 ///
-/// The caller has to be single-threaded and to have called [`super::prepare_process`]. Whatever
-/// a killed predecessor of the same name left behind is removed first. On failure everything
-/// made is removed again. `bundle` is a directory of the container's own for libcontainer's
-/// config.json.
+/// The caller must be single-threaded and must have called [`super::prepare_process`]. Leftovers of a killed predecessor with the same name
+/// are removed first. On failure, everything created is removed again. `bundle` is a per-container directory for libcontainer's
+/// `config.json`.
 ///
 /// # Errors
 /// [`KernelError::Process`], with Docker's message, for errors that the user can fix (user, working directory,
@@ -115,15 +113,15 @@ pub(crate) fn create_fenced(
         return Err(KernelError::Config("the process has no mount namespace of its own".to_owned()));
     }
     spec::validate_kernel_config(config)?;
-    // Directories made for mounts are for everyone in the container, whatever the caller's mask.
+    // Mount point directories must be accessible to all users in the container, regardless of the caller's umask.
     umask(Mode::from_bits_truncate(0o022));
-    let made = create_container(config, bundle, stdio, timer);
-    if made.is_err()
+    let created = create_container(config, bundle, stdio, timer);
+    if created.is_err()
         && let Err(error) = delete(config)
     {
         tracing::warn!(%error, "cannot clean up after a failed container");
     }
-    made
+    created
 }
 
 fn create_container(
@@ -148,17 +146,17 @@ fn create_container(
             warnings,
             memory_files,
             fence_pid: None,
-            made_by: Creator::Us(Box::new(waiting)),
+            creator: Creator::Us(Box::new(waiting)),
             channel: launched.channel,
         });
     }
     let cgroup_handles = cgroups.open_join_handles()?;
-    let PreparedMounts { late, memory_files } = mounts::prepare_mount_tree(config)?;
+    let PreparedMounts { deferred, memory_files } = mounts::prepare_mount_tree(config)?;
     let inside = PostPivotConfig {
-        own_mqueue: late.iter().any(|late| late.target.trim_matches('/') == "dev")
+        custom_mqueue: deferred.iter().any(|deferred| deferred.target.trim_matches('/') == "dev")
             || config.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == "/dev/mqueue"),
         private_ipc: config.namespaces.ipc == super::config::Namespace::Private,
-        late,
+        deferred,
         cgroups: cgroups.container_mount_layout(),
         masked_paths: config.masked_paths.clone(),
         read_only_paths: config.read_only_paths.clone(),
@@ -202,18 +200,18 @@ fn create_container(
     if config.process.terminal {
         read_messages(&channel, &mut report, |report| report.terminal.is_some()).map_err(syscall_error("recvmsg"))?;
     }
-    let gone = || KernelError::NotRunning(config.id.clone());
-    let child = container.pid().ok_or_else(gone)?.as_raw();
+    let not_running = || KernelError::NotRunning(config.id.clone());
+    let child = container.pid().ok_or_else(not_running)?.as_raw();
     let fence_pid = fence_timer.map(|_| child);
-    let init_pid = fence_pid.map_or(Some(child), fence::find_enclosed).ok_or_else(gone)?;
+    let init_pid = fence_pid.map_or(Some(child), fence::find_enclosed).ok_or_else(not_running)?;
     Ok(Created {
         init_pid,
-        init_start_time: super::start_time(init_pid).ok_or_else(gone)?,
+        init_start_time: super::start_time(init_pid).ok_or_else(not_running)?,
         pty_master: report.terminal,
         warnings,
         memory_files,
         fence_pid,
-        made_by: Creator::Libcontainer(Box::new(container)),
+        creator: Creator::Libcontainer(Box::new(container)),
         channel,
     })
 }
@@ -276,7 +274,7 @@ fn strip_cleanup_error(error: LibcontainerError) -> Box<LibcontainerError> {
     Box::new(cause.map_or(error, LibcontainerError::Other))
 }
 
-/// A descriptor above the standard streams: libcontainer copies it onto one and closes it.
+/// Returns a descriptor numbered above the standard streams: libcontainer duplicates it onto a stream and closes it.
 pub(super) fn stdio_descriptor(fd: Option<OwnedFd>) -> Result<OwnedFd> {
     let fd = match fd {
         Some(fd) => fd,
@@ -286,17 +284,17 @@ pub(super) fn stdio_descriptor(fd: Option<OwnedFd>) -> Result<OwnedFd> {
     if fd.as_raw_fd() > 2 {
         return Ok(fd);
     }
-    // std makes copies above the standard streams and close-on-exec.
+    // `try_clone` creates a close-on-exec duplicate numbered above the standard streams.
     fd.try_clone().map_err(syscall_error("fcntl (dup)"))
 }
 
-/// Lets the container's program run. Returns once it was executed.
+/// Starts the container's program. Returns after its exec.
 ///
 /// # Errors
 /// [`KernelError::Process`] if the program could not be executed; the first process has ended
 /// then and has to be reaped.
 pub fn start(created: &mut Created) -> Result<()> {
-    match &mut created.made_by {
+    match &mut created.creator {
         Creator::Libcontainer(container) => {
             container.start().map_err(|error| KernelError::Create(Box::new(error)))?;
         }
@@ -333,7 +331,7 @@ fn remove_libcontainer_state(config: &KernelConfig) -> Result<()> {
     skep_common::files::remove_tree(&path).map_err(|error| mounts::file_error("remove", &path, error.source))
 }
 
-/// Sends `signal` to every process in the container's cgroup. No cgroup is no error.
+/// Sends `signal` to every process in the container's cgroup. A missing cgroup is not an error.
 ///
 /// # Errors
 /// An unknown signal, or the cgroup cannot be read.
@@ -342,7 +340,7 @@ pub fn kill_all(config: &KernelConfig, signal: i32) -> Result<()> {
     Paths::find(&config.cgroup)?.signal_all_processes(signal)
 }
 
-/// Which cgroup namespace the first process enters once it is in its cgroups.
+/// The cgroup namespace that the init process enters once it is in its cgroups.
 #[derive(Debug, Clone)]
 enum CgroupNamespace {
     New,
@@ -351,8 +349,8 @@ enum CgroupNamespace {
 }
 
 impl CgroupNamespace {
-    fn open(wanted: &Namespace) -> Result<Self> {
-        Ok(match wanted {
+    fn open(requested: &Namespace) -> Result<Self> {
+        Ok(match requested {
             Namespace::Private => Self::New,
             Namespace::Host => Self::Host,
             Namespace::Path(path) => {

@@ -1,10 +1,9 @@
 //! Safely copies a directory tree into a directory that a running container may be modifying concurrently.
 //!
-//! Used to populate volumes from an image or another engine, and for tmpfs copy-up. The container may plant, move and
-//! remove whatever it likes in the target at any moment. So no path is ever handed to the kernel: each entry is made by
-//! its name in a directory that is held open, never through a link, never over anything, and owner, mode, attributes
-//! and times are set on the descriptor of what was made. What is there already stays as it is; a directory that is
-//! there is filled, unless it is a mount point. Mounts in the source are copied like other files.
+//! Used to populate volumes from an image or another engine, and for tmpfs copy-up. The container may create, move and remove anything in
+//! the target at any moment. So no path is passed to the kernel: each entry is created by name in an open directory, never through a
+//! symlink and never over an existing entry, and owner, mode, attributes and times are set through the new entry's descriptor. Existing
+//! entries stay unchanged; an existing directory is filled, unless it is a mount point. Mounts in the source are copied like other files.
 //!
 //! Directories, regular files (preserving holes and hard links) and symbolic links are copied, with owner, mode, times,
 //! access control lists, file capabilities and the user's extended attributes; nothing else is.
@@ -29,31 +28,34 @@ use xattr::FileExt;
 
 use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
-/// Copies what is in the directory `source` into the directory `target`, and then its owner, mode and times onto it.
+/// Copies the contents of the directory `source` into `target`, then applies the owner, mode and times of `source` to `target`.
 ///
 /// # Errors
 /// The failure, prefixed with its path relative to `source`.
 pub(crate) fn copy_directory_tree(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let (source, target) = (open_directory(source, c".")?, open_directory(target, c".")?);
-    let mut tree =
-        TreeCopier { root: Root::from_fd(target.try_clone()?.into()), made: HashMap::new(), path: PathBuf::new() };
+    let mut tree = TreeCopier {
+        root: Root::from_fd(target.try_clone()?.into()),
+        first_copies: HashMap::new(),
+        path: PathBuf::new(),
+    };
     let copied = tree.copy_children(source.as_fd(), target.as_fd()).and_then(|()| copy_attributes(&source, &target));
     copied.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", tree.path.display())))
 }
 
-/// A copy under way.
+/// The state of a copy in progress.
 struct TreeCopier {
     /// The target.
     root: Root,
     /// For each hard-linked source file, the path and identity of its first copy.
-    made: HashMap<(u64, u64), (String, (u64, u64))>,
+    first_copies: HashMap<(u64, u64), (String, (u64, u64))>,
     /// The current path, relative to both directories; after an error, where the copy stopped.
     path: PathBuf,
 }
 
 impl TreeCopier {
     fn copy_children(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
-        // All names first: each open listing would cost a descriptor on every level.
+        // Read all names first: an open directory stream would cost a descriptor on every level.
         let names: Vec<CString> = Dir::from_fd(open_directory(source, c".")?.into())?
             .iter()
             .map(|entry| entry.map(|entry| entry.file_name().to_owned()))
@@ -80,16 +82,16 @@ impl TreeCopier {
     fn copy_directory(&mut self, source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         let from = open_directory(source, name)?;
         // Private until its owner and mode are set.
-        let made = match mkdirat(target, name, Mode::S_IRWXU) {
+        let created = match mkdirat(target, name, Mode::S_IRWXU) {
             Ok(()) => true,
             Err(Errno::EEXIST) => false,
             Err(error) => return Err(error.into()),
         };
         match open_directory(target, name) {
-            Ok(to) if !made && mount_id(&to)? != mount_id(target)? => Ok(()),
+            Ok(to) if !created && mount_id(&to)? != mount_id(target)? => Ok(()),
             Ok(to) => {
                 self.copy_children(from.as_fd(), to.as_fd())?;
-                if made {
+                if created {
                     copy_attributes(&from, &to)?;
                 }
                 Ok(())
@@ -116,21 +118,21 @@ impl TreeCopier {
         copy_sparse_data(&from, &to, u64::try_from(status.st_size).unwrap_or(0))?;
         copy_attributes(&from, &to)?;
         if let (true, Some(path)) = (status.st_nlink > 1, self.path.to_str()) {
-            self.made.insert(device_and_inode(&status), (path.to_owned(), device_and_inode(&fstat(&to)?)));
+            self.first_copies.insert(device_and_inode(&status), (path.to_owned(), device_and_inode(&fstat(&to)?)));
         }
         Ok(())
     }
 
     /// Hard-links to an earlier copy of the same file; false if there was none or it is gone.
     fn link_to_existing_copy(&self, status: &FileStat, target: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
-        let Some((first, copied)) = self.made.get(&device_and_inode(status)) else { return Ok(false) };
+        let Some((first, copied)) = self.first_copies.get(&device_and_inode(status)) else { return Ok(false) };
         let Ok(found) = self.root.resolve_path(first, Links::Refuse, Missing::Fail) else { return Ok(false) };
         if device_and_inode(&fstat(&found)?) != *copied {
             return Ok(false);
         }
         match linkat(AT_FDCWD, descriptor_path(&found).as_str(), target, name, AtFlags::AT_SYMLINK_FOLLOW) {
             Ok(()) | Err(Errno::EEXIST) => Ok(true),
-            // It has lost its last name meanwhile, or has as many as it can have.
+            // The first copy was unlinked in the meantime, or has reached the hard link limit.
             Err(Errno::ENOENT | Errno::EMLINK) => Ok(false),
             Err(error) => Err(error.into()),
         }
@@ -152,16 +154,16 @@ fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, sta
         Err(Errno::EEXIST) => return Ok(()),
         Err(error) => return Err(error.into()),
     }
-    let made = match openat(target, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty()) {
-        Ok(made) => made,
+    let created = match openat(target, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty()) {
+        Ok(created) => created,
         Err(Errno::ENOENT) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    // Whatever takes the link's place from now on is not given away.
-    if file_type_of(&fstat(&made)?) == SFlag::S_IFLNK {
+    // Chown through the descriptor, so that a file swapped in for the symlink is not affected.
+    if file_type_of(&fstat(&created)?) == SFlag::S_IFLNK {
         let (owner, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
-        fchownat(&made, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
-        // By its name, as kernels before 5.8 have no other way: at worst another file of the container's gets a time.
+        fchownat(&created, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
+        // Set the times by name, the only way before Linux 5.8. At worst, another of the container's files gets them.
         let [read, written] = atime_and_mtime(status);
         match utimensat(target, name, &read, &written, UtimensatFlags::NoFollowSymlink) {
             Ok(()) | Err(Errno::ENOENT) => {}
@@ -176,17 +178,17 @@ fn copy_sparse_data(mut from: &File, mut to: &File, length: u64) -> io::Result<(
     to.set_len(length)?;
     let mut position = 0;
     while position < length {
-        let (begin, end) = match seek(from, position, Whence::SeekData) {
-            Ok(begin) => (begin, seek(from, begin, Whence::SeekHole)?.min(length)),
-            // Nothing but a hole is left.
+        let (start, end) = match seek(from, position, Whence::SeekData) {
+            Ok(start) => (start, seek(from, start, Whence::SeekHole)?.min(length)),
+            // The rest of the file is a hole.
             Err(Errno::ENXIO) => return Ok(()),
-            // // The file system does not report holes.
+            // The file system does not report holes.
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => (position, length),
             Err(error) => return Err(error.into()),
         };
-        from.seek(SeekFrom::Start(begin))?;
-        to.seek(SeekFrom::Start(begin))?;
-        if io::copy(&mut from.take(end.saturating_sub(begin)), &mut to)? == 0 {
+        from.seek(SeekFrom::Start(start))?;
+        to.seek(SeekFrom::Start(start))?;
+        if io::copy(&mut from.take(end.saturating_sub(start)), &mut to)? == 0 {
             // // The source was truncated during the copy.
             return Ok(());
         }
@@ -200,7 +202,7 @@ fn seek(file: &File, position: u64, whence: Whence) -> Result<u64, Errno> {
     lseek(file, position, whence).map(|found| found.unsigned_abs())
 }
 
-/// Gives a copy the owner, the mode, the extended attributes and the times of what it is a copy of.
+/// Copies the owner, mode, extended attributes and times of `from` to `to`.
 fn copy_attributes(from: &File, to: &File) -> io::Result<()> {
     let status = fstat(from)?;
     let xattrs = read_xattrs(from)?;
@@ -222,7 +224,7 @@ fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
 
 /// Reads the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
 fn read_xattrs(from: &File) -> io::Result<Vec<(OsString, Vec<u8>)>> {
-    // Not every file system has them.
+    // Not every file system supports extended attributes.
     let unknown = |error: &io::Error| error.raw_os_error() == Some(libc::EOPNOTSUPP);
     let names = match from.list_xattr() {
         Err(error) if unknown(&error) => return Ok(Vec::new()),
@@ -252,7 +254,7 @@ mod tests {
         copy_directory_tree(File::open(source)?.as_fd(), File::open(target)?.as_fd())
     }
 
-    /// An image's directory, an empty volume, and what neither has to do with.
+    /// An image directory, an empty volume, and an unrelated host directory.
     fn fixture() -> (tempfile::TempDir, [PathBuf; 3]) {
         let directory = tempfile::tempdir().unwrap();
         let paths = ["image", "volume", "host"].map(|name| directory.path().join(name));
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_container_plants_is_neither_followed_nor_changed() {
+    fn tree_copy_neither_follows_nor_changes_entries_planted_in_target() {
         let (_directory, [image, volume, host]) = fixture();
         for name in ["file", "dangling", "there", "last"] {
             fs::write(image.join(name), "image").unwrap();
@@ -290,7 +292,7 @@ mod tests {
         }
         fs::write(host.join("victim"), "host").unwrap();
         fs::set_permissions(host.join("victim"), fs::Permissions::from_mode(0o600)).unwrap();
-        // Between the look whether the volume is empty and the copy.
+        // The container plants these between the check for an empty volume and the copy.
         symlink(host.join("victim"), volume.join("file")).unwrap();
         symlink(host.join("new"), volume.join("dangling")).unwrap();
         symlink(&host, volume.join("directory")).unwrap();
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_stay_holes() {
+    fn tree_copy_preserves_sparse_file_holes() {
         let (_directory, [image, volume, _]) = fixture();
         let sparse = File::create(image.join("sparse")).unwrap();
         sparse.set_len(8 << 30).unwrap();
@@ -325,9 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn times_attributes_and_second_names_come_along() {
+    fn tree_copy_preserves_times_xattrs_and_hard_links() {
         let (_directory, [image, volume, _]) = fixture();
-        let past = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(1_234_567_890_123_456_789);
+        let mtime = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(1_234_567_890_123_456_789);
         // CAP_NET_RAW, effective: struct vfs_cap_data, version 2.
         let capability: Vec<u8> = [0x0200_0001_u32, 1 << 13, 0, 0, 0].into_iter().flat_map(u32::to_le_bytes).collect();
         fs::create_dir(image.join("sub")).unwrap();
@@ -340,9 +342,15 @@ mod tests {
         };
         set("security.capability", &capability);
         set("user.colour", b"blue");
-        // Of the owner, user 1000, the group, the mask and others: struct posix_acl_xattr_entry, version 2.
-        let nobody = u32::MAX;
-        let entries = [(1, 7, nobody), (2, 4, 1000), (4, 5, nobody), (0x10, 5, nobody), (0x20, 1, nobody)];
+        // ACL entries for the owner, user 1000, the group, the mask and others: `struct posix_acl_xattr_entry`, version 2.
+        let undefined_id = u32::MAX;
+        let entries = [
+            (1, 7, undefined_id),
+            (2, 4, 1000),
+            (4, 5, undefined_id),
+            (0x10, 5, undefined_id),
+            (0x20, 1, undefined_id),
+        ];
         let entries = entries.map(|(tag, may, id): (u16, u16, u32)| {
             [&tag.to_le_bytes()[..], &may.to_le_bytes(), &id.to_le_bytes()].concat()
         });
@@ -350,7 +358,7 @@ mod tests {
         set("system.posix_acl_access", list.as_slice());
         fs::hard_link(image.join("sub/ping"), image.join("ping6")).unwrap();
         for name in ["sub/ping", "sub", "."] {
-            File::open(image.join(name)).unwrap().set_modified(past).unwrap();
+            File::open(image.join(name)).unwrap().set_modified(mtime).unwrap();
         }
         copied(&image, &volume).unwrap();
         let status = fs::metadata(volume.join("sub/ping")).unwrap();
@@ -365,7 +373,7 @@ mod tests {
             assert_eq!(value.as_deref(), Some(expected), "{name}");
         }
         for name in ["sub/ping", "sub", "."] {
-            assert_eq!(fs::metadata(volume.join(name)).unwrap().modified().unwrap(), past, "{name}");
+            assert_eq!(fs::metadata(volume.join(name)).unwrap().modified().unwrap(), mtime, "{name}");
         }
     }
 }

@@ -58,17 +58,17 @@ mod tests {
     use std::os::fd::AsFd;
 
     #[test]
-    fn a_message_brings_its_descriptors() {
+    fn unix_socket_message_carries_file_descriptors() {
         let (a, b) = UnixStream::pair().unwrap();
-        let (mut near, far) = UnixStream::pair().unwrap();
-        send_with_fds(&a, b"hello", &[far.as_fd()]).unwrap();
-        drop(far);
+        let (mut local, passed) = UnixStream::pair().unwrap();
+        send_with_fds(&a, b"hello", &[passed.as_fd()]).unwrap();
+        drop(passed);
         let (text, mut fds) = receive_with_fds(&b).unwrap();
         assert_eq!(text, b"hello");
-        let mut far = UnixStream::from(fds.remove(0));
-        near.write_all(b"x").unwrap();
+        let mut passed = UnixStream::from(fds.remove(0));
+        local.write_all(b"x").unwrap();
         let mut byte = [0];
-        far.read_exact(&mut byte).unwrap();
+        passed.read_exact(&mut byte).unwrap();
         assert_eq!(byte, *b"x");
         drop(a);
         assert!(receive_with_fds(&b).is_err());

@@ -12,7 +12,7 @@ pub type Result<T, E = KernelError> = std::result::Result<T, E>;
 /// A failed operation on one container, or on the host it is to run on.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// The caller lacks the rights to make containers.
+    /// The caller lacks the privileges to create containers.
     #[error("creating containers needs root: run the command with sudo")]
     NotRoot,
     /// No cgroup file system was found.
@@ -50,16 +50,16 @@ pub enum KernelError {
         /// The limit.
         wanted: &'static str,
     },
-    /// systemd is to manage the cgroups, and is not there.
+    /// The systemd cgroup driver was requested, but systemd is unavailable.
     #[error(
         "--systemd-cgroup needs systemd, which does not answer: leave the flag out, and have the engine manage cgroups by \
          itself (cgroupfs)"
     )]
     NoSystemd(#[source] io::Error),
-    /// systemd has refused something.
+    /// systemd rejected a request.
     #[error("systemd failed to {action} {unit}: {message}")]
     Systemd {
-        /// What was asked for.
+        /// The requested action.
         action: &'static str,
         /// The unit.
         unit: String,
@@ -69,7 +69,7 @@ pub enum KernelError {
     /// A file or directory of a cgroup hierarchy could not be used.
     #[error("cannot {action} cgroup {path}")]
     Cgroup {
-        /// What was tried.
+        /// The attempted action.
         action: &'static str,
         /// File or directory.
         path: PathBuf,
@@ -128,12 +128,12 @@ pub enum KernelError {
         /// The mount point of the file system that contains the source.
         mount: String,
     },
-    /// A path inside the container is not what it has to be.
+    /// A path inside the container is unsafe to use.
     #[error("{path} inside the container {problem}")]
     UnsafePath {
         /// Path inside the container.
         path: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         problem: String,
     },
     /// The configuration is contradictory or not supported.
@@ -145,7 +145,7 @@ pub enum KernelError {
     /// The process could not be started. See [`ProcessError`].
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// libcontainer refused.
+    /// libcontainer failed to create the container.
     #[error("cannot create the container")]
     Create(#[source] Box<libcontainer::error::LibcontainerError>),
     /// libcontainer could not create a container that has hooks; it does not report which one failed.
@@ -153,7 +153,7 @@ pub enum KernelError {
     CreateWithHooks {
         /// The hook programs.
         hooks: String,
-        /// What libcontainer says.
+        /// The libcontainer error.
         #[source]
         source: Box<libcontainer::error::LibcontainerError>,
     },
@@ -169,7 +169,7 @@ pub enum KernelError {
     /// A file could not be read or written.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried.
+        /// The attempted action.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -188,14 +188,13 @@ pub enum KernelError {
     },
 }
 
-/// Why a process could not be started inside a container, in Docker's words. It crosses a pipe
-/// from the process that failed.
+/// Why a process could not be started inside a container, with Docker's message. The failed process sends it over a pipe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct ProcessError {
     /// Decides the exit code.
     pub kind: ProcessErrorKind,
-    /// What to tell the user.
+    /// The message for the user.
     pub message: String,
 }
 
@@ -211,13 +210,13 @@ pub enum ProcessErrorKind {
     UnknownUser,
     /// The working directory cannot be entered.
     WorkingDirectory,
-    /// Anything else on the way to execve(2).
+    /// Any other failure in the setup before execve(2).
     Setup,
 }
 
 impl KernelError {
-    /// Docker's exit code for `run` and `exec`: 127 not found, 126 not executable, else 125
-    /// (`exec` shows 126 for everything that the process met inside the container).
+    /// Docker's exit code for `run` and `exec`: 127 not found, 126 not executable, else 125 (`exec` reports 126 for every failure inside
+    /// the container).
     pub fn exit_code(&self) -> i32 {
         match self {
             Self::Process(error) => match error.kind {

@@ -34,9 +34,9 @@ use crate::kernel::sys::{self, Fork, schedule};
 pub struct ExecConfig<'a> {
     /// The container.
     pub container: &'a KernelConfig,
-    /// Its first process.
+    /// The PID of the container's init process.
     pub init_pid: i32,
-    /// Start time of the first process, so that a recycled pid is not mistaken for it.
+    /// Start time of the init process, to detect PID reuse.
     pub init_start_time: u64,
     /// What to run.
     pub process: Process,
@@ -49,22 +49,22 @@ pub struct ExecConfig<'a> {
 pub(crate) struct RunningContainer<'a> {
     pub(crate) id: &'a str,
     pub(crate) cgroup: &'a CgroupPath,
-    /// Its first process.
+    /// The PID of the container's init process.
     pub(crate) init_pid: i32,
-    /// Start time of the first process, so that a recycled pid is not mistaken for it.
+    /// Start time of the init process, to detect PID reuse.
     pub(crate) init_start_time: u64,
     /// The container has its own mount namespace, whose root is its rootfs.
-    pub(crate) has_own_mounts: bool,
+    pub(crate) has_mount_namespace: bool,
     /// The sub-cgroups to join.
-    pub(crate) below: &'a [SubCgroup],
+    pub(crate) sub_cgroups: &'a [SubCgroup],
 }
 
-/// The program, running. It is a child of the caller, who has to reap it.
+/// A running exec process. It is a child of the caller, which must reap it.
 #[derive(Debug)]
 pub struct ExecChild {
     /// The PID in the caller's namespace.
     pub pid: i32,
-    /// Master of the pseudo-terminal, if one was asked for.
+    /// Master of the pseudo-terminal, if one was requested.
     pub pty_master: Option<OwnedFd>,
     /// Warnings about requested settings that this host cannot provide.
     pub warnings: Vec<String>,
@@ -86,7 +86,7 @@ pub fn spawn(config: &ExecConfig<'_>, stdio: Stdio) -> Result<ExecChild> {
     Ok(child)
 }
 
-/// As [`spawn`], but returns before the program is executed: its files may be on a server that does not answer.
+/// Like [`spawn`], but returns before the exec: the program's files may be on an unresponsive server.
 pub(crate) fn spawn_pending(config: &ExecConfig<'_>, stdio: Stdio) -> Result<PendingExec> {
     config.chown_stdio_for_userns(&stdio);
     fork_into_container(config.to_running_container(), &build_pre_exec_plan(config, &mut Vec::new())?, stdio)
@@ -99,8 +99,8 @@ impl ExecConfig<'_> {
             cgroup: &self.container.cgroup,
             init_pid: self.init_pid,
             init_start_time: self.init_start_time,
-            has_own_mounts: true,
-            below: &[],
+            has_mount_namespace: true,
+            sub_cgroups: &[],
         }
     }
 
@@ -123,7 +123,7 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
     let plan = Plan::new(&config.process, privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&container.cgroup)?;
     if cgroups.has_no_cgroups() && container.resources.limits != CgroupLimits::default() {
-        // It was started by way of cgroups that this command does not reach, and would have no limits.
+        // The container was started in cgroups that this command cannot access, so the exec process would have no limits.
         return Err(KernelError::NotDelegated { wanted: "exec in a container with resource limits" });
     }
     if cgroups.is_frozen() {
@@ -157,7 +157,7 @@ pub(crate) fn exec_in_container(running: RunningContainer<'_>, plan: &Plan, stdi
     if let Some(agent) = &plan.agent
         && let Err(error) = agent.send_notify_fd(&channel, &mut report)
     {
-        // Not by itself: its filter may leave to the agent what it takes to end.
+        // The process may be unable to exit by itself: its seccomp filter may delegate the necessary system calls to the agent.
         kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
         waitpid(Pid::from_raw(pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;
         return Err(error);
@@ -188,7 +188,7 @@ fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio)
         Stdio::Terminal => None,
     };
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
-    // Nothing in the container may look into, or trace, the process on its way in (CVE-2016-9962).
+    // Processes in the container must not be able to inspect or trace the entering process (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let joiner = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
@@ -202,9 +202,9 @@ fn fork_into_container(running: RunningContainer<'_>, plan: &Plan, stdio: Stdio)
     drop((far_end, streams, target));
 
     let mut report = Report::default();
-    let heard = read_messages(&channel, &mut report, |report| report.pid.is_some());
+    let received = read_messages(&channel, &mut report, |report| report.pid.is_some());
     waitpid(joiner, None).map_err(|error| syscall_error("waitpid")(error.into()))?;
-    heard.map_err(syscall_error("recvmsg"))?;
+    received.map_err(syscall_error("recvmsg"))?;
     match report.pid {
         Some(pid) => Ok(PendingExec { pid, channel, report }),
         None => Err(entry_error(running, report.failure)),
@@ -228,7 +228,7 @@ const NAMESPACES: [(&str, CloneFlags); 8] = [
     ("user", CloneFlags::CLONE_NEWUSER),
 ];
 
-/// A running container, opened: from here on it does not matter if its process id is recycled.
+/// Open handles to a running container; they stay valid even if its PID is reused.
 struct ContainerHandles {
     namespaces: Vec<(&'static str, CloneFlags, OwnedFd)>,
     /// The container's root, if it differs from that of its mount namespace.
@@ -238,34 +238,34 @@ struct ContainerHandles {
 
 impl ContainerHandles {
     fn open(running: RunningContainer<'_>) -> Result<Self> {
-        let gone = || KernelError::NotRunning(running.id.to_owned());
+        let not_running = || KernelError::NotRunning(running.id.to_owned());
         let directory = format!("/proc/{}/ns", running.init_pid);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-        let own = Path::new("/proc/self/ns");
+        let self_ns = Path::new("/proc/self/ns");
         let open_all = || -> io::Result<Vec<(&'static str, CloneFlags, OwnedFd)>> {
             let directory = open(directory.as_str(), flags | OFlag::O_DIRECTORY, Mode::empty())?;
             let mut namespaces = Vec::with_capacity(NAMESPACES.len());
             for (name, kind) in NAMESPACES {
                 let fd = match openat(&directory, name, flags, Mode::empty()) {
-                    // Before Linux 5.6.
+                    // Time namespaces do not exist before Linux 5.6.
                     Err(Errno::ENOENT) if kind == CLONE_NEWTIME => continue,
                     opened => opened?,
                 };
-                let (theirs, ours) = (fstat(&fd)?, stat(&own.join(name))?);
+                let (theirs, ours) = (fstat(&fd)?, stat(&self_ns.join(name))?);
                 if (theirs.st_ino, theirs.st_dev) != (ours.st_ino, ours.st_dev) {
                     namespaces.push((name, kind, fd));
                 }
             }
             Ok(namespaces)
         };
-        let namespaces = open_all().map_err(|_| gone())?;
+        let namespaces = open_all().map_err(|_| not_running())?;
         let open_root =
             || open(&*format!("/proc/{}/root", running.init_pid), flags | OFlag::O_DIRECTORY, Mode::empty());
-        let root = (!running.has_own_mounts).then(open_root).transpose().map_err(|_| gone())?;
-        let cgroups = open_cgroups(running).map_err(|_| gone())?;
-        // Checked after opening: what was opened is the container's if it still lives now.
+        let root = (!running.has_mount_namespace).then(open_root).transpose().map_err(|_| not_running())?;
+        let cgroups = open_cgroups(running).map_err(|_| not_running())?;
+        // Check after opening: if the init process is still alive now, the handles belong to the container.
         if start_time(running.init_pid) != Some(running.init_start_time) {
-            return Err(gone());
+            return Err(not_running());
         }
         Ok(Self { namespaces, root, cgroups })
     }
@@ -275,8 +275,8 @@ impl ContainerHandles {
 /// (systemd) has no processes in its top cgroup.
 fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
     let paths = Paths::find_for_running(running.cgroup)?;
-    if paths.version() == 1 || !running.below.is_empty() {
-        return paths.open_sub_cgroup_join_handles(running.below);
+    if paths.version() == 1 || !running.sub_cgroups.is_empty() {
+        return paths.open_sub_cgroup_join_handles(running.sub_cgroups);
     }
     let inner = fs::read_to_string(format!("/proc/{}/cgroup", running.init_pid))
         .ok()
@@ -287,24 +287,24 @@ fn open_cgroups(running: RunningContainer<'_>) -> Result<Vec<OwnedFd>> {
     }
 }
 
-/// The first child: enters, forks once more, and ends.
+/// The intermediate child: joins the namespaces, forks again, and exits.
 fn join_namespaces_and_fork(
     plan: &Plan,
     target: ContainerHandles,
     streams: Option<[OwnedFd; 3]>,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
-    let [before, after] = &plan.treatment.processors;
+    let [before, after] = &plan.attributes.cpu_affinity;
     set_cpu_affinity(before)?;
     cgroup::join_cgroups(&target.cgroups).map_err(|error| setup_error("cannot join the cgroups", error))?;
     set_cpu_affinity(after)?;
-    // Here /proc is the host's still.
+    // At this point `/proc` is still the host's.
     inherited::set_oom_score(plan.oom_score_adj)?;
     if plan.forgets_starter {
         inherited::reset_coredump_filter();
     }
     pre_exec::raise_hard_rlimits(plan)?;
-    // Moving into another mount namespace is refused to a process that shares this with others.
+    // A process that shares its file system attributes with others cannot enter another mount namespace.
     unshare(CloneFlags::CLONE_FS).map_err(|error| setup_error("unshare", error))?;
     for (name, kind, fd) in &target.namespaces {
         setns(fd, *kind).map_err(|error| setup_error(&format!("cannot join the {name} namespace"), error))?;
@@ -332,8 +332,8 @@ fn join_namespaces_and_fork(
     }
 }
 
-fn set_cpu_affinity(processors: &[u64]) -> Result<(), ProcessError> {
-    match processors {
+fn set_cpu_affinity(cpus: &[u64]) -> Result<(), ProcessError> {
+    match cpus {
         [] => Ok(()),
         set => schedule::set_cpu_affinity(set).map_err(|error| setup_error("cannot set the CPU affinity", error)),
     }
@@ -344,10 +344,10 @@ fn set_up_and_exec(plan: &Plan, streams: Option<[OwnedFd; 3]>, channel: &OwnedFd
     let prepare = || -> Result<_, ProcessError> {
         setsid().map_err(|error| setup_error("setsid", error))?;
         pre_exec::set_standard_streams(streams)?;
-        // Whatever the caller had open stays out, of the user's look-up as well.
-        let mut kept: Vec<BorrowedFd<'_>> = plan.lsm_proc_fd().into_iter().chain([channel.as_fd()]).collect();
-        plan.preserved_fds().for_each(|file| kept.push(file));
-        sys::close_all_but(&kept).map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
+        // Close the caller's descriptors now, so that even the user lookup cannot reach them.
+        let mut keep_fds: Vec<BorrowedFd<'_>> = plan.lsm_proc_fd().into_iter().chain([channel.as_fd()]).collect();
+        plan.preserved_fds().for_each(|file| keep_fds.push(file));
+        sys::close_all_but(&keep_fds).map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
         let terminal = match plan.terminal {
             true => {
                 let (master, slave) = pty::open_pair(plan.terminal_size)

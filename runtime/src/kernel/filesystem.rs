@@ -97,7 +97,7 @@ pub(crate) fn enable_ext4_directory_spreading(directory: &Path) {
     fs::File::open(directory).and_then(|directory| sys::set_topdir_flag(directory.as_fd())).ok();
 }
 
-/// Removes a directory that another program worked in, with what that may have left mounted there.
+/// Removes another program's working directory, including any mounts that it left there.
 ///
 /// # Errors
 /// Something cannot be unmounted or removed.
@@ -109,7 +109,7 @@ pub fn remove_with_mounts(directory: &Path) -> Result<()> {
 /// Whether a path is a mount point, even if the mounted file system is unresponsive.
 pub(crate) fn is_mount_point(path: &Path) -> bool {
     let Some((parent, name)) = path.parent().zip(path.file_name()) else { return true };
-    // The kernel's table has no symbolic links in its paths.
+    // Paths in the kernel's mount table contain no symbolic links.
     let Ok(parent) = fs::canonicalize(parent) else { return false };
     let path = parent.join(name);
     mount_points().iter().any(|point| Path::new(point) == path)

@@ -41,11 +41,12 @@ fn is_executable_read_only() -> bool {
 
 /// Whether this process has been re-executed: in a new mount namespace and from a read-only mount.
 pub(crate) fn is_process_hardened() -> bool {
-    let left = original_mount_namespace().is_some_and(|mark| current_mount_namespace().is_ok_and(|own| own != mark));
-    left && is_executable_read_only()
+    let in_new_namespace =
+        original_mount_namespace().is_some_and(|mark| current_mount_namespace().is_ok_and(|current| current != mark));
+    in_new_namespace && is_executable_read_only()
 }
 
-/// The mount namespace of the first execution, as links below /proc/PID/ns name it.
+/// The mount namespace before the re-exec, as named by the links in `/proc/PID/ns`.
 #[expect(clippy::disallowed_methods, reason = "the first execution passes this variable to the re-executed process")]
 pub(super) fn original_mount_namespace() -> Option<String> {
     std::env::var(ORIGINAL_NAMESPACE_VAR).ok()
@@ -70,9 +71,8 @@ pub(super) fn hardened_exec_params() -> Result<Option<(PathBuf, String)>> {
 /// through /proc/self/exe (CVE-2019-5736). It also drops the caller's SELinux
 /// categories, so that containers can open the pipes that this process creates.
 ///
-/// Has to be the first thing that the shim and the process behind `exec` do, while
-/// single-threaded: it returns in the second execution only, with the same arguments.
-/// Descriptors that are to survive must not be close-on-exec.
+/// The shim and the `exec` process must call this first, while single-threaded. It re-executes the binary with the same arguments and
+/// returns only after the re-exec. Descriptors that must survive must not be close-on-exec.
 ///
 /// # Errors
 /// Not root, or a system call failed.
@@ -84,16 +84,16 @@ pub fn prepare_process() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(KernelError::NotRoot);
     }
-    let left = current_mount_namespace()?;
+    let original = current_mount_namespace()?;
     let program = protect_executable_in_namespace()?;
     let mut environment = own_environment();
     environment.retain(|entry| !entry.as_bytes().starts_with(format!("{ORIGINAL_NAMESPACE_VAR}=").as_bytes()));
-    environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={left}").into_bytes())?);
+    environment.push(to_cstring(format!("{ORIGINAL_NAMESPACE_VAR}={original}").into_bytes())?);
     Err(reexec_self(Path::new(&descriptor_path(&program)), &environment))
 }
 
-/// As [`prepare_process`], but the second execution is in the mount namespace of the first: for a container whose mounts are
-/// the caller's, and for programs that are to find what the caller has mounted.
+/// Like [`prepare_process`], but re-executes in the original mount namespace: for a container that shares the caller's mounts, and for
+/// programs that must see those mounts.
 ///
 /// # Errors
 /// Not root, or a system call failed.
@@ -112,14 +112,14 @@ pub(crate) fn reexec_in_same_namespace() -> Result<()> {
     };
     let (namespace, root, directory) = (keep("/proc/self/ns/mnt")?, keep("/")?, keep(".")?);
     let program = protect_executable_in_namespace()?;
-    // The mount goes on without its namespace, as long as the program runs.
-    let back = || -> nix::Result<()> {
+    // The read-only mount outlives its namespace for as long as the binary runs.
+    let restore = || -> nix::Result<()> {
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         fchdir(&root)?;
         chroot(".")?;
         fchdir(&directory)
     };
-    back().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
+    restore().map_err(|error| syscall_error("setns (back to the caller's mounts)")(error.into()))?;
     Err(reexec_self(Path::new(&descriptor_path(&program)), &own_environment()))
 }
 
@@ -148,19 +148,18 @@ fn reexec_self(program: &Path, environment: &[CString]) -> KernelError {
     }
 }
 
-/// This process' environment, to be handed on.
+/// This process's environment, for passing to execve.
 #[expect(clippy::disallowed_methods, reason = "the environment is passed on unchanged, not interpreted")]
 pub(super) fn own_environment() -> Vec<CString> {
     let entry = |(name, value): (OsString, OsString)| [name.into_vec(), value.into_vec()].join(&b'=');
     std::env::vars_os().filter_map(|variable| CString::new(entry(variable)).ok()).collect()
 }
 
-/// Binds the program read-only over itself. Where its file was replaced or removed meanwhile (an
-/// upgrade), the running one is copied to memory, for this process and its container only.
+/// Bind-mounts the binary read-only over itself. If its file was replaced or removed (by an upgrade), the running binary is copied to
+/// memory, for this process and its container only.
 fn bind_executable_read_only() -> Result<OwnedFd> {
     let path = std::env::current_exe().map_err(syscall_error("readlink (/proc/self/exe)"))?;
-    // The running program's own mount stayed behind in the host's namespace, so it is by its
-    // path that it is found in this one.
+    // The running binary's mount belongs to the host's namespace, so in this namespace the binary must be found by path.
     if !is_running_program(&path) {
         return copy_executable_to_tmpfs();
     }
@@ -180,11 +179,11 @@ fn open_executable(path: &Path) -> Result<OwnedFd> {
 
 /// Whether the file at a path is the one that this process executes.
 fn is_running_program(path: &Path) -> bool {
-    let same = || -> Option<bool> {
+    let is_same_file = || -> Option<bool> {
         let (running, found) = (stat("/proc/self/exe").ok()?, stat(path).ok()?);
         Some(running.st_ino == found.st_ino && running.st_dev == found.st_dev)
     };
-    same().unwrap_or(false)
+    is_same_file().unwrap_or(false)
 }
 
 /// Copies the program into a read-only tmpfs, which is then detached: it must not hide a path that a container may mount.
@@ -207,7 +206,7 @@ fn copy_executable_to_tmpfs() -> Result<OwnedFd> {
             // label, those executions report the error, and other containers still start.
             selinux::copy_label(&running, &to).ok();
         }
-        // For everyone: a container's init runs as the container's user.
+        // World-executable, because a container's init runs as the container's user.
         to.set_permissions(Permissions::from_mode(0o555))
     };
     copy().map_err(syscall_error("write (a copy of the skep executable)"))?;

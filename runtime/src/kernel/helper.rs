@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use super::sys::detach::{self, Program};
 use super::{harden, mounts};
 
-/// The file that this process executes, whatever has become of its name.
+/// This process's executable, even if it was renamed or deleted.
 const SELF_EXE: &str = "/proc/self/exe";
 
 /// Disables glibc's tcache: its cached chunks are scattered over the heap and keep it from being returned to the
@@ -61,7 +61,7 @@ impl Helper {
         self
     }
 
-    /// Starts it with this standard input and output; what is missing is /dev/null, as its standard error is.
+    /// Spawns the helper with this stdin and stdout. Missing streams and stderr are `/dev/null`.
     ///
     /// # Errors
     /// It cannot be executed.
@@ -73,7 +73,9 @@ impl Helper {
         let text = |text: OsString| CString::new(text.into_vec());
         let program = Program {
             // In a user namespace, the existing mount flags are locked and must be kept.
-            sealed: self.is_sealed.then(|| mounts::current_mount_flags(&self.path.display().to_string()).bits()),
+            read_only_bind_flags: self
+                .is_sealed
+                .then(|| mounts::current_mount_flags(&self.path.display().to_string()).bits()),
             path: text(self.path.into())?,
             arguments: self.arguments.into_iter().map(text).collect::<Result<_, _>>()?,
             environment: self.environment.into_iter().map(text).collect::<Result<_, _>>()?,

@@ -21,10 +21,10 @@ pub fn check_host(cgroup: &CgroupPath) -> Result<()> {
     Paths::find(cgroup)?.check_writable()
 }
 
-/// In the kernel, or a module that mounting will load.
+/// Whether overlayfs is in the kernel, or is a module that mounting will load.
 fn has_overlay() -> bool {
-    let listed =
-        fs::read_to_string("/proc/filesystems").is_ok_and(|text| text.split_whitespace().any(|word| word == "overlay"));
+    let listed = fs::read_to_string("/proc/filesystems")
+        .is_ok_and(|text| text.split_whitespace().any(|token| token == "overlay"));
     let module = || {
         let Ok(name) = nix::sys::utsname::uname() else { return false };
         let base = Path::new("/lib/modules").join(name.release()).join("kernel/fs/overlayfs");

@@ -16,7 +16,7 @@ use super::pre_exec::setup_error;
 use super::sys;
 use crate::kernel::sys::schedule::{self, Scheduling};
 
-/// Soft and hard limits where nothing else is asked for.
+/// The default soft and hard limits.
 const DEFAULT_RLIMITS: [(Resource, u64, u64); 15] = [
     (Resource::RLIMIT_AS, RLIM_INFINITY, RLIM_INFINITY),
     (Resource::RLIMIT_CORE, RLIM_INFINITY, RLIM_INFINITY),
@@ -35,7 +35,7 @@ const DEFAULT_RLIMITS: [(Resource, u64, u64); 15] = [
     (Resource::RLIMIT_STACK, 8 << 20, RLIM_INFINITY),
 ];
 
-/// Bytes of memory for each signal that may be pending: the kernel's own measure (`set_max_threads` in its kernel/fork.c).
+/// Bytes of memory per pending signal allowed, as the kernel computes it (`set_max_threads` in `kernel/fork.c`).
 const BYTES_PER_SIGNAL: u64 = 256 << 10;
 
 /// The default timer slack, in nanoseconds (`init_task` in the kernel's `init/init_task.c`).
@@ -45,12 +45,12 @@ const TIMER_SLACK: libc::c_ulong = 50_000;
 const DEFAULT_COREDUMP_FILTER: &str = "0x33";
 
 /// Detaches a long-lived helper from its caller: sets its name, and drops the caller's working directory, standard
-/// streams and leaked descriptors, such as a lock or a pipe whose reader waits for EOF. Only `kept` stays open: see
+/// streams and leaked descriptors, such as a lock or a pipe whose reader waits for EOF. Only `keep_fd` stays open: see
 /// [`sys::close_all_but`].
 ///
 /// # Errors
 /// A system call failed.
-pub(crate) fn detach_from_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<(), KernelError> {
+pub(crate) fn detach_from_caller(name: &CStr, keep_fd: BorrowedFd<'_>) -> Result<(), KernelError> {
     let system = |call: &'static str| move |source: io::Error| KernelError::System { call, source };
     nix::sys::prctl::set_name(name).ok();
     nix::unistd::chdir("/").map_err(|errno| system("chdir")(errno.into()))?;
@@ -59,7 +59,7 @@ pub(crate) fn detach_from_caller(name: &CStr, kept: BorrowedFd<'_>) -> Result<()
         sys::dup_onto(null.as_fd(), standard).map_err(system("dup2"))?;
     }
     drop(null);
-    sys::close_all_but(&[kept]).map_err(system("close_range"))
+    sys::close_all_but(&[keep_fd]).map_err(system("close_range"))
 }
 
 /// Resets inherited state that the program must not have. The caller is in its cgroups and still has its privileges.
@@ -72,8 +72,8 @@ pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
     for (resource, soft, hard) in DEFAULT_RLIMITS {
         set_limit_best_effort(resource, soft, hard);
     }
-    if let Ok(machine) = sysinfo() {
-        let signals = machine.ram_total() / BYTES_PER_SIGNAL;
+    if let Ok(info) = sysinfo() {
+        let signals = info.ram_total() / BYTES_PER_SIGNAL;
         set_limit_best_effort(Resource::RLIMIT_SIGPENDING, signals, signals);
     }
     // // The default scheduler and nice value; no explicit I/O priority, so that it follows the nice value.
@@ -92,9 +92,9 @@ pub(super) fn reset_inherited_state() -> Result<(), ProcessError> {
 
 fn set_limit_best_effort(resource: Resource, soft: u64, hard: u64) {
     if setrlimit(resource, soft, hard).is_err()
-        && let Ok((_, own)) = getrlimit(resource)
+        && let Ok((_, current_hard)) = getrlimit(resource)
     {
-        let hard = hard.min(own);
+        let hard = hard.min(current_hard);
         setrlimit(resource, soft.min(hard), hard).ok();
     }
 }
@@ -104,16 +104,16 @@ pub(super) fn reset_coredump_filter() {
     std::fs::write("/proc/self/coredump_filter", DEFAULT_COREDUMP_FILTER).ok();
 }
 
-/// Sets the out-of-memory score of this process, in a /proc that can be trusted; 0 unless another is asked for.
+/// Sets this process's OOM score adjustment (0 by default). `/proc` must be trustworthy.
 ///
 /// # Errors
 /// The requested score cannot be set.
-pub(crate) fn set_oom_score(wanted: Option<i32>) -> Result<(), ProcessError> {
-    let score = wanted.unwrap_or(0);
+pub(crate) fn set_oom_score(requested: Option<i32>) -> Result<(), ProcessError> {
+    let score = requested.unwrap_or(0);
     let set: io::Result<()> = std::fs::write("/proc/self/oom_score_adj", score.to_string());
     match set {
         // Lowering the score below the inherited one needs a privilege.
-        Err(_) if wanted.is_none() => Ok(()),
+        Err(_) if requested.is_none() => Ok(()),
         other => other.map_err(|error| setup_error(&format!("cannot set the out-of-memory score to {score}"), error)),
     }
 }

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - **No host file is mounted for it.** A process that may change mounts in the container could make it writable. PID
 //!   1's /proc/1/exe points to the shim's read-only mount, which is in no namespace of the container.
-//! - **Single-threaded, and asleep**: it is paid for once for each container.
+//! - **Single-threaded and idle**, because its cost is paid once per container.
 
 use std::ffi::{CString, OsString};
 use std::io;
@@ -33,8 +33,8 @@ pub(super) fn exec_as_init(program: &[CString], environment: &[CString], channel
     if let Err(error) = sys::dup_onto(channel, CHANNEL) {
         return setup_error("cannot start the container's init process", error);
     }
-    let own = [NAME, "--"].into_iter().filter_map(|word| CString::new(word).ok());
-    let arguments: Vec<CString> = own.chain(program.iter().cloned()).collect();
+    let init_args = [NAME, "--"].into_iter().filter_map(|arg| CString::new(arg).ok());
+    let arguments: Vec<CString> = init_args.chain(program.iter().cloned()).collect();
     let error = sys::execve(&CString::from(c"/proc/self/exe"), &arguments, environment);
     match error.kind() {
         io::ErrorKind::PermissionDenied => setup_error(
@@ -45,9 +45,9 @@ pub(super) fn exec_as_init(program: &[CString], environment: &[CString], channel
     }
 }
 
-/// The init's entry point; returns its exit code. `words` are the arguments that [`exec_as_init`] put after its name.
-pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
-    // It was executed by way of a link, whose name it has.
+/// The init's entry point; returns its exit code. `args` are the arguments that [`exec_as_init`] put after its name.
+pub(crate) fn main(args: impl Iterator<Item = OsString>) -> i32 {
+    // The init was executed through a link and would otherwise have that link's name.
     nix::sys::prctl::set_name(c"docker-init").ok();
     let channel = sys::borrow_fd(CHANNEL);
     let forked = signals::block_all().and_then(|()| sys::fork());
@@ -56,7 +56,7 @@ pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
             // The parent reads until every copy of the channel is closed.
             return if sys::close_all_but(&[]).is_ok() { forward_signals_and_reap(program) } else { 1 };
         }
-        Ok(Fork::Child) => exec_program(words),
+        Ok(Fork::Child) => exec_program(args),
         Err(error) => setup_error("cannot start the program: fork", error),
     };
     send_message(channel, &Message::Failed(error), None);
@@ -64,25 +64,25 @@ pub(crate) fn main(words: impl Iterator<Item = OsString>) -> i32 {
 }
 
 /// Execs the program in its own foreground process group. Returns only on failure.
-fn exec_program(words: impl Iterator<Item = OsString>) -> ProcessError {
+fn exec_program(args: impl Iterator<Item = OsString>) -> ProcessError {
     if let Err(error) = setpgid(Pid::from_raw(0), Pid::from_raw(0)) {
         return setup_error("cannot start the program: setpgid", error);
     }
-    // Without a terminal there is no foreground to be in.
+    // This fails harmlessly if there is no terminal.
     tcsetpgrp(sys::borrow_fd(0), getpid()).ok();
     sys::reset_signals();
-    let arguments: Vec<CString> = words.skip(1).filter_map(|word| CString::new(word.into_vec()).ok()).collect();
+    let arguments: Vec<CString> = args.skip(1).filter_map(|arg| CString::new(arg.into_vec()).ok()).collect();
     pre_exec::exec_from_path(&arguments, &harden::own_environment())
 }
 
-/// Hands signals on and reaps until the program has ended; the result is the program's exit code.
+/// Forwards signals and reaps children until the program exits. Returns its exit code.
 fn forward_signals_and_reap(program: i32) -> i32 {
     loop {
         match signals::wait_for_signal() {
             Ok(libc::SIGCHLD) => {}
-            // It may have ended meanwhile.
+            // The program may have exited in the meantime.
             Ok(signal) => _ = sys::kill(program, signal),
-            // Forbidden by a filter of the user's own.
+            // A custom seccomp profile forbids the system call.
             Err(_) => return 1,
         }
         while let Ok(Some((child, code))) = process::try_reap_child(None) {

@@ -19,7 +19,7 @@ use super::mounts::overlay_error;
 pub struct Layers {
     /// The directory that `names` are relative to.
     pub base: PathBuf,
-    /// The topmost first.
+    /// The layer names, topmost first.
     pub names: Vec<String>,
 }
 
@@ -27,19 +27,19 @@ pub struct Layers {
 #[derive(Debug)]
 pub(crate) struct MountedLayers {
     path: PathBuf,
-    place: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl Layers {
-    /// Makes the tree available, at `place` if it has to be mounted. The caller needs its own mount namespace and
+    /// Makes the tree available, at `mount_point` if it has to be mounted. The caller needs its own mount namespace and
     /// working directory.
-    pub(crate) fn mount_read_only(&self, place: &Path) -> io::Result<MountedLayers> {
-        fs::create_dir_all(place)?;
-        let mut shown = MountedLayers { path: place.to_owned(), place: place.to_owned() };
+    pub(crate) fn mount_read_only(&self, mount_point: &Path) -> io::Result<MountedLayers> {
+        fs::create_dir_all(mount_point)?;
+        let mut layer_mount = MountedLayers { path: mount_point.to_owned(), mount_point: mount_point.to_owned() };
         match self.names.as_slice() {
             [] => {}
-            // Overlayfs wants two lower directories or an upper one.
-            [only] => shown.path = fs::canonicalize(self.base.join(only))?,
+            // Overlayfs requires two lower directories or an upper one, so use a single layer directly.
+            [single] => layer_mount.path = fs::canonicalize(self.base.join(single))?,
             names => {
                 std::env::set_current_dir(&self.base)?;
                 let mut options = format!("lowerdir={}", names.join(":"));
@@ -47,17 +47,17 @@ impl Layers {
                     options.push_str(&format!(",{}", overlay::USER_MARKS));
                 }
                 let kind = Some("overlay");
-                let mounted = mount(kind, place, kind, MsFlags::MS_RDONLY, Some(options.as_str()));
+                let mounted = mount(kind, mount_point, kind, MsFlags::MS_RDONLY, Some(options.as_str()));
                 std::env::set_current_dir("/")?;
                 mounted.map_err(overlay_error)?;
             }
         }
-        Ok(shown)
+        Ok(layer_mount)
     }
 }
 
 impl MountedLayers {
-    /// Where the tree is.
+    /// The path of the mounted tree.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -67,6 +67,6 @@ impl Drop for MountedLayers {
     fn drop(&mut self) {
         // Nothing is mounted there for a single-layer image; the detached unmount lets current users keep the tree. The
         // directory stays: removing it would also remove mounts on it in other mount namespaces.
-        umount2(&self.place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).ok();
+        umount2(&self.mount_point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).ok();
     }
 }

@@ -10,8 +10,7 @@
 //! seccomp, execve) and joining a running container.
 //!
 //! Invariants:
-//! - **One path on every kernel** from 4.18 up: classic mount(2), no system call without a
-//!   fallback.
+//! - **One code path on every kernel** from 4.18 up: classic mount(2), no system call without a fallback.
 //! - **A process executed later is confined exactly as the first one**: both go through the same pre-exec setup.
 //! - **No path inside the container is followed through a symbolic link on the host's side.**
 //! - **The process that creates a container is single-threaded.** The shim's other forks share no lock with its disk

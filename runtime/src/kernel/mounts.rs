@@ -43,20 +43,20 @@ const TTY_GID: u32 = 5;
 const TYPE_MISMATCH_HINT: &str = "Are you trying to mount a directory onto a file (or vice-versa)? Check if the specified host path \
                           exists and is the expected type";
 
-/// A mount that waits at `stage` until the container's own file systems are there.
+/// A mount that is parked at `stage` until the container's kernel file systems are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeferredMount {
-    /// Path inside the container.
+    /// The staging path inside the container.
     pub(crate) stage: String,
-    /// Path inside the container.
+    /// The final path inside the container.
     pub(crate) target: String,
 }
 
 /// The result of [`prepare_mount_tree`].
 #[derive(Debug)]
 pub(crate) struct PreparedMounts {
-    /// For the second stage.
-    pub(crate) late: Vec<DeferredMount>,
+    /// The mounts deferred to the second stage.
+    pub(crate) deferred: Vec<DeferredMount>,
     /// Handle for updating the files later; `None` if there are none.
     pub(crate) memory_files: Option<MemoryFiles>,
 }
@@ -78,21 +78,21 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
             bind_mount_path(Path::new(name), &target, MsFlags::MS_BIND | MsFlags::MS_REC)?;
         }
     } else if !sys::has_close_range() {
-        // libcontainer looks into /proc there before the container's own can exist.
+        // Without close_range(2), libcontainer reads `/proc` before the container's own can be mounted.
         bind_mount_path(Path::new("/proc"), &merged.join("proc").display().to_string(), MsFlags::MS_BIND)?;
     }
 
     let stage = MountStagingDir::create(merged, &config.rootfs.label)?;
-    let mut late = Vec::new();
+    let mut deferred = Vec::new();
     let mut mounts: Vec<&Mount> = config.mounts.iter().collect();
     mounts.sort_by_key(|mount| path_depth(&mount.target));
-    for (index, wanted) in mounts.into_iter().enumerate() {
-        late.extend(match &wanted.kind {
+    for (index, requested) in mounts.into_iter().enumerate() {
+        deferred.extend(match &requested.kind {
             MountKind::Image { layers, subpath } => {
-                let shown = mount_image(&config.rootfs, layers)?;
-                stage.add_mount(&root, &image_bind_mount(wanted, &shown, subpath), index)?
+                let image = mount_image(&config.rootfs, layers)?;
+                stage.add_mount(&root, &image_bind_mount(requested, &image, subpath), index)?
             }
-            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => stage.add_mount(&root, wanted, index)?,
+            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => stage.add_mount(&root, requested, index)?,
         });
     }
     for file in &config.files {
@@ -107,11 +107,11 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
         true => None,
         false => Some(stage.bind_memory_files(&root, config)?),
     };
-    if late.is_empty() {
+    if deferred.is_empty() {
         stage.remove_staging_dir();
     }
     make_working_directory(&root, &config.process.cwd)?;
-    Ok(PreparedMounts { late, memory_files })
+    Ok(PreparedMounts { deferred, memory_files })
 }
 
 /// Mounts a stopped container's rootfs and its mounts. The calling thread must have its own mount namespace and working
@@ -121,12 +121,12 @@ pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -
     let root = Root::open(&rootfs.merged).map_err(|source| file_error("open", &rootfs.merged, source))?;
     let mut mounts: Vec<&Mount> = mounts.iter().collect();
     mounts.sort_by_key(|mount| path_depth(&mount.target));
-    for wanted in mounts {
-        match &wanted.kind {
-            MountKind::Bind { .. } => bind_mount_into_root(&root, wanted)?,
+    for requested in mounts {
+        match &requested.kind {
+            MountKind::Bind { .. } => bind_mount_into_root(&root, requested)?,
             MountKind::Image { layers, subpath } => {
-                let shown = mount_image(rootfs, layers)?;
-                bind_mount_into_root(&root, &image_bind_mount(wanted, &shown, subpath))?;
+                let image = mount_image(rootfs, layers)?;
+                bind_mount_into_root(&root, &image_bind_mount(requested, &image, subpath))?;
             }
             MountKind::Tmpfs { .. } => {}
         }
@@ -137,17 +137,17 @@ pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -
     Ok(root)
 }
 
-fn bind_mount_into_root(root: &Root, wanted: &Mount) -> Result<()> {
-    let MountKind::Bind { source, subpath, recursive, writable_below, .. } = &wanted.kind else { return Ok(()) };
-    validate_mount_target(&wanted.target)?;
+fn bind_mount_into_root(root: &Root, requested: &Mount) -> Result<()> {
+    let MountKind::Bind { source, subpath, recursive, writable_below, .. } = &requested.kind else { return Ok(()) };
+    validate_mount_target(&requested.target)?;
     let (source, kind) = open_bind_source(source, subpath)?;
     let missing = if kind == SFlag::S_IFDIR { Missing::MakeDirectory } else { Missing::MakeFile };
-    let target = open_mount_target(root, &wanted.target, missing)?;
+    let target = open_mount_target(root, &requested.target, missing)?;
     let mut flags = MsFlags::MS_BIND;
     flags.set(MsFlags::MS_REC, *recursive);
     bind_mount_path(Path::new(&descriptor_path(&source)), &descriptor_path(&target), flags)?;
-    if wanted.read_only {
-        let mounted = open_mount_target(root, &wanted.target, Missing::Fail)?;
+    if requested.read_only {
+        let mounted = open_mount_target(root, &requested.target, Missing::Fail)?;
         remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_RDONLY, *recursive && !writable_below)?;
     }
     Ok(())
@@ -160,14 +160,14 @@ pub(super) fn temporary_mount_point(rootfs: &Rootfs) -> PathBuf {
 
 /// Mounts an image's files temporarily, so that they can be bind-mounted.
 pub(super) fn mount_image(rootfs: &Rootfs, layers: &Layers) -> Result<MountedLayers> {
-    let place = temporary_mount_point(rootfs);
-    layers.mount_read_only(&place).map_err(|source| KernelError::Overlay { path: place.clone(), source })
+    let mount_point = temporary_mount_point(rootfs);
+    layers.mount_read_only(&mount_point).map_err(|source| KernelError::Overlay { path: mount_point.clone(), source })
 }
 
 /// Converts an image mount to a bind mount of the directory where the image is mounted.
-fn image_bind_mount(wanted: &Mount, shown: &MountedLayers, subpath: &str) -> Mount {
+fn image_bind_mount(requested: &Mount, image: &MountedLayers, subpath: &str) -> Mount {
     let kind = MountKind::Bind {
-        source: shown.path().to_owned(),
+        source: image.path().to_owned(),
         subpath: subpath.to_owned(),
         propagation: Propagation::Rprivate,
         recursive: false,
@@ -177,7 +177,7 @@ fn image_bind_mount(wanted: &Mount, shown: &MountedLayers, subpath: &str) -> Mou
         noexec: false,
         own_ids: false,
     };
-    Mount { target: wanted.target.clone(), read_only: true, kind }
+    Mount { target: requested.target.clone(), read_only: true, kind }
 }
 
 /// Opens the rootfs of a running container without its submounts. The calling thread needs its own working directory,
@@ -190,14 +190,14 @@ pub(crate) fn open_rootfs_without_submounts(namespace: &File, ids: Option<OwnIds
         return Ok(Root::from_fd(sys::mount_api::clone_tree(c"/", false)?).with_id_map(ids));
     }
     unshare_mounts()?;
-    // Onto a directory that every container has; there is nothing below it then but what the root itself holds.
+    // Bind the root onto a directory that every container has; the non-recursive bind shows it without submounts.
     mount(Some("/"), "/proc", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     Root::open(Path::new("/proc"))
 }
 
 /// Takes the tree of [`prepare_mount_tree`] down in this mount namespace. Nothing mounted is no error.
 pub(crate) fn unmount_rootfs(rootfs: &Rootfs) -> Result<()> {
-    // Once for each time it was mounted; the number is a bound against endless repetition.
+    // Unmount once per stacked mount; the bound prevents an endless loop.
     for _ in 0..64 {
         match umount2(&rootfs.merged, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) => {}
@@ -212,16 +212,16 @@ pub(super) fn file_error(action: &'static str, path: &Path, source: io::Error) -
     KernelError::File { action, path: path.to_owned(), source }
 }
 
-pub(super) fn mount_error(what: &str, target: &str) -> impl FnOnce(nix::Error) -> KernelError {
-    let (what, target) = (what.to_owned(), target.to_owned());
-    move |error| KernelError::Mount { what, target, source: error.into() }
+pub(super) fn mount_error(subject: &str, target: &str) -> impl FnOnce(nix::Error) -> KernelError {
+    let (subject, target) = (subject.to_owned(), target.to_owned());
+    move |error| KernelError::Mount { what: subject, target, source: error.into() }
 }
 
 pub(super) fn path_depth(path: &str) -> usize {
     path.split('/').filter(|part| !part.is_empty() && *part != ".").count()
 }
 
-/// Makes the directories that an overlay needs, as far as they are missing.
+/// Creates the missing directories of an overlay.
 pub(super) fn create_overlay_directories(rootfs: &Rootfs) -> Result<()> {
     for directory in [&rootfs.upper, &rootfs.work, &rootfs.merged] {
         let mode = if directory == &rootfs.upper { 0o755 } else { 0o700 };
@@ -243,8 +243,8 @@ pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
         escape_overlay_path(&rootfs.upper.display().to_string(), false),
         escape_overlay_path(&rootfs.work.display().to_string(), false),
     );
-    // With the index on, an upper directory is refused while an earlier mount of it lives on
-    // somewhere. With the others, it does not hold all that the container has changed.
+    // With `index` on, the kernel rejects an upper directory while an earlier mount of it still exists. With the other features on, the
+    // upper directory does not hold all of the container's changes.
     let mut features = vec!["index"];
     if in_user_namespace() {
         // The other features are off in a user namespace, and some kernels reject even naming them.
@@ -257,7 +257,7 @@ pub(super) fn mount_overlay(rootfs: &Rootfs) -> Result<()> {
             options.push_str(&format!(",{feature}=off"));
         }
     }
-    // Relative names make room for some hundred layers in the one page of options there is.
+    // Relative names let a few hundred layers fit into the single page of mount options.
     std::env::set_current_dir(&rootfs.lower_base).map_err(|source| file_error("enter", &rootfs.lower_base, source))?;
     let mounted = mount_overlay_with_options(rootfs, &with_selinux_label(&options, &rootfs.label));
     std::env::set_current_dir("/").map_err(|source| file_error("enter", Path::new("/"), source))?;
@@ -286,15 +286,15 @@ pub(super) fn with_selinux_label(options: &str, label: &str) -> String {
 fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()> {
     let overlay =
         |options: &str| mount(Some("overlay"), &rootfs.merged, Some("overlay"), MsFlags::empty(), Some(options));
-    // Left by an earlier volatile mount, and forbids the next one: after a crash of the machine
-    // the files may not be what they were. A container that is thrown away does not care.
+    // An earlier volatile mount leaves this marker, which blocks the next mount because the files may be corrupt after a host crash. That
+    // does not matter for a disposable container.
     let mark = rootfs.work.join("work/incompat/volatile");
     if let Err(error) = skep_common::files::remove_tree(&mark) {
         tracing::debug!(error = %error.source, "cannot remove the overlay's volatile marker");
     }
     if rootfs.volatile {
         match overlay(&format!("{options},volatile")) {
-            // Kernels before 5.10 do not know the option.
+            // Kernels before 5.10 do not support `volatile`.
             Err(nix::Error::EINVAL) => {}
             other => return other,
         }
@@ -314,8 +314,8 @@ fn escape_overlay_path(path: &str, layer: bool) -> String {
     escaped
 }
 
-/// `/proc`, `/sys` and `/dev` of the image have to be plain directories: behind a link, the
-/// container's own would be mounted elsewhere, and masks with them (CVE-2019-19921).
+/// The image's `/proc`, `/sys` and `/dev` must be plain directories: a symlink would redirect the container's mounts, and their masks,
+/// elsewhere (CVE-2019-19921).
 fn require_directory(root: &Root, name: &str) -> Result<()> {
     let problem = |problem: String| KernelError::UnsafePath { path: name.to_owned(), problem };
     match root.resolve_path(name, Links::Refuse, Missing::MakeDirectory) {
@@ -338,7 +338,7 @@ fn mount_dev(config: &KernelConfig) -> Result<()> {
         let options = with_selinux_label(options, &config.rootfs.label);
         mount(Some(kind), path, Some(kind), flags, Some(options.as_str())).map_err(mount_error(kind, path))
     };
-    let quiet = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
+    let base_flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     let dev_path = dev.display().to_string();
     file_system("tmpfs", &dev_path, MsFlags::MS_NOSUID | MsFlags::MS_STRICTATIME, "mode=755,size=65536k")?;
     let has_shm = config.shm != Shm::Missing;
@@ -350,10 +350,10 @@ fn mount_dev(config: &KernelConfig) -> Result<()> {
     if IdMap::of_groups().contains(TTY_GID) {
         terminals.push_str(&format!(",gid={TTY_GID}"));
     }
-    file_system("devpts", &target("pts"), quiet, &terminals)?;
+    file_system("devpts", &target("pts"), base_flags, &terminals)?;
     match &config.shm {
         Shm::Private(size) => {
-            file_system("tmpfs", &target("shm"), quiet | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
+            file_system("tmpfs", &target("shm"), base_flags | MsFlags::MS_NODEV, &format!("mode=1777,size={size}"))
         }
         Shm::Path(path) => bind_mount_path(path, &target("shm"), MsFlags::MS_BIND),
         Shm::Missing => Ok(()),
@@ -370,9 +370,9 @@ fn bind_mount_path(source: &Path, target: &str, flags: MsFlags) -> Result<()> {
 pub(super) fn open_bind_source(source: &Path, subpath: &str) -> Result<(OwnedFd, SFlag)> {
     let opened = match subpath {
         "" => open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty()).map_err(io::Error::from),
-        below => Root::open(source)
-            .and_then(|root| root.resolve_path(below, Links::Beneath, Missing::Fail))
-            .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {below}: {error}"))),
+        relative => Root::open(source)
+            .and_then(|root| root.resolve_path(relative, Links::Beneath, Missing::Fail))
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot access path {relative}: {error}"))),
     };
     let found = opened.and_then(|fd| {
         let kind = file_type_of(&fstat(&fd)?);
@@ -402,14 +402,14 @@ impl MountStagingDir {
         }
     }
 
-    fn add_mount(&self, root: &Root, wanted: &Mount, index: usize) -> Result<Option<DeferredMount>> {
-        let target = wanted.target.as_str();
+    fn add_mount(&self, root: &Root, requested: &Mount, index: usize) -> Result<Option<DeferredMount>> {
+        let target = requested.target.as_str();
         validate_mount_target(target)?;
-        match &wanted.kind {
+        match &requested.kind {
             MountKind::Tmpfs { options } => {
                 let (mut flags, data) = tmpfs_options(options);
                 let data = with_selinux_label(&data, &self.label);
-                flags.set(MsFlags::MS_RDONLY, wanted.read_only || flags.contains(MsFlags::MS_RDONLY));
+                flags.set(MsFlags::MS_RDONLY, requested.read_only || flags.contains(MsFlags::MS_RDONLY));
                 if is_deferred_target(target) {
                     let stage = self.create_mount_point(index, SFlag::S_IFDIR)?;
                     mount(Some("tmpfs"), &stage, Some("tmpfs"), flags, Some(data.as_str()))
@@ -423,10 +423,10 @@ impl MountStagingDir {
                 Ok(None)
             }
             MountKind::Image { .. } => {
-                Err(KernelError::Config(format!("the image for {} is not mounted yet", wanted.target)))
+                Err(KernelError::Config(format!("the image for {} is not mounted yet", requested.target)))
             }
             MountKind::Bind { source, .. } => {
-                let (stage, kind) = self.bind_into_staging_dir(wanted, source, index)?;
+                let (stage, kind) = self.bind_into_staging_dir(requested, source, index)?;
                 if is_deferred_target(target) {
                     return Ok(Some(deferred_mount(index, target)));
                 }
@@ -459,11 +459,11 @@ impl MountStagingDir {
     }
 
     /// Binds the source in the staging directory and sets its flags.
-    fn bind_into_staging_dir(&self, wanted: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
+    fn bind_into_staging_dir(&self, requested: &Mount, source: &Path, index: usize) -> Result<(PathBuf, SFlag)> {
         let MountKind::Bind { subpath, propagation, recursive, writable_below, nosuid, nodev, noexec, .. } =
-            &wanted.kind
+            &requested.kind
         else {
-            return Err(KernelError::Config(format!("{} is not a bind mount", wanted.target)));
+            return Err(KernelError::Config(format!("{} is not a bind mount", requested.target)));
         };
         let (fd, kind) = open_bind_source(source, subpath)?;
         let stage = self.create_mount_point(index, kind)?;
@@ -471,26 +471,26 @@ impl MountStagingDir {
         let mut flags = MsFlags::MS_BIND;
         flags.set(MsFlags::MS_REC, *recursive);
         bind_mount_path(Path::new(&descriptor_path(&fd)), &stage_path, flags)?;
-        if wanted.read_only || *nosuid || *nodev || *noexec {
+        if requested.read_only || *nosuid || *nodev || *noexec {
             let mut add = MsFlags::empty();
-            add.set(MsFlags::MS_RDONLY, wanted.read_only);
+            add.set(MsFlags::MS_RDONLY, requested.read_only);
             add.set(MsFlags::MS_NOSUID, *nosuid);
             add.set(MsFlags::MS_NODEV, *nodev);
             add.set(MsFlags::MS_NOEXEC, *noexec);
             remount_with_flags(&stage_path, add, *recursive && !writable_below)?;
         }
         mount(None::<&str>, &stage, None::<&str>, propagation_flags(*propagation), None::<&str>)
-            .map_err(mount_error("propagation", &wanted.target))?;
+            .map_err(mount_error("propagation", &requested.target))?;
         Ok((stage, kind))
     }
 
     fn create_mount_point(&self, index: usize, kind: SFlag) -> Result<PathBuf> {
         let path = self.path.join(index.to_string());
-        let made = match kind {
+        let created = match kind {
             SFlag::S_IFDIR => std::fs::create_dir(&path),
             _ => std::fs::File::create_new(&path).map(drop),
         };
-        made.map_err(|source| file_error("create", &path, source))?;
+        created.map_err(|source| file_error("create", &path, source))?;
         Ok(path)
     }
 
@@ -509,22 +509,22 @@ impl MountStagingDir {
 pub(super) fn mount_memory_files(directory: &Path, files: &[MemoryFile], config: &KernelConfig) -> Result<MemoryFiles> {
     let failed = |action: &'static str| move |source: io::Error| file_error(action, directory, source);
     std::fs::create_dir_all(directory).map_err(failed("create"))?;
-    // A file's mode says whether it is a program: stacks bring their entrypoints as configs.
+    // No `noexec`: each file's mode decides, because stacks ship their entrypoints as configs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let options = with_selinux_label("mode=700", &config.rootfs.label);
     mount(Some("tmpfs"), directory, Some("tmpfs"), flags, Some(options.as_str()))
         .map_err(mount_error("tmpfs", &directory.display().to_string()))?;
-    let made = MemoryFiles::open(directory).map_err(failed("open"))?;
-    made.create_files(files, &config.contents).map_err(failed("write to"))?;
-    Ok(made)
+    let memory_files = MemoryFiles::open(directory).map_err(failed("open"))?;
+    memory_files.create_files(files, &config.contents).map_err(failed("write to"))?;
+    Ok(memory_files)
 }
 
 fn deferred_mount(index: usize, target: &str) -> DeferredMount {
     DeferredMount { stage: format!("{STAGE}/{index}"), target: target.to_owned() }
 }
 
-/// Targets below file systems that are only mounted inside, and `/dev`, into which libcontainer
-/// still puts device nodes.
+/// Whether a target is below a file system that is only mounted inside the container, or is `/dev`, in which libcontainer has yet to create
+/// device nodes.
 fn is_deferred_target(target: &str) -> bool {
     let clean: Vec<&str> = target.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     matches!(clean.as_slice(), ["sys", ..] | ["dev"])
@@ -552,13 +552,13 @@ pub(super) fn validate_mount_target(target: &str) -> Result<()> {
 /// container setup depends on.
 pub(super) fn resolve_mount_target(root: &Root, target: &str, links: Links, missing: Missing) -> io::Result<OwnedFd> {
     let found = root.resolve_path(target, links, missing)?;
-    let place = root.real_path_in_root(&found)?;
-    if !is_safe_target(&place, target) {
-        return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", place.display())));
+    let resolved = root.real_path_in_root(&found)?;
+    if !is_safe_target(&resolved, target) {
+        return Err(io::Error::other(format!("it resolves to {}, where nothing can be mounted", resolved.display())));
     }
     let is_directory = file_type_of(&fstat(&found)?) == SFlag::S_IFDIR;
     match missing {
-        // The kernel only says that something is invalid.
+        // The kernel would only report `EINVAL`.
         Missing::MakeDirectory if !is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
         Missing::MakeFile if is_directory => Err(io::Error::other(TYPE_MISMATCH_HINT)),
         Missing::Fail | Missing::MakeDirectory | Missing::MakeFile => Ok(found),
@@ -567,9 +567,12 @@ pub(super) fn resolve_mount_target(root: &Root, target: &str, links: Links, miss
 
 /// A process reopens its descriptors through /proc, and staged mounts are found by a path that crosses the root and
 /// `/dev`. `/dev` can be replaced, but only if it is named directly: that mount is then done last.
-fn is_safe_target(place: &Path, target: &str) -> bool {
-    let is_dev_by_chance = place == Path::new("/dev") && place != Path::new(target);
-    !is_dev_by_chance && place != Path::new("/") && !place.starts_with("/proc") && !place.starts_with(STAGE)
+fn is_safe_target(resolved: &Path, target: &str) -> bool {
+    let is_redirected_to_dev = resolved == Path::new("/dev") && resolved != Path::new(target);
+    !is_redirected_to_dev
+        && resolved != Path::new("/")
+        && !resolved.starts_with("/proc")
+        && !resolved.starts_with(STAGE)
 }
 
 fn open_mount_target(root: &Root, target: &str, missing: Missing) -> Result<OwnedFd> {
@@ -588,7 +591,7 @@ fn bind_file(root: &Root, file: &FileBind) -> Result<()> {
     let path = descriptor_path(&target);
     bind_mount_path(Path::new(&descriptor_path(&source)), &path, MsFlags::MS_BIND)?;
     if file.read_only {
-        // Found again by walking: read-only is all that can go wrong, and it is our own file.
+        // Resolving the path again is safe: only the read-only remount can go wrong, and the file is skep's own.
         let mounted = open_mount_target(root, &file.target, Missing::Fail)?;
         remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_RDONLY, false)?;
     }
@@ -604,13 +607,13 @@ pub(super) fn remount_with_flags(path: &str, add: MsFlags, recursive: bool) -> R
     let top = std::fs::read_link(path).unwrap_or_else(|_| PathBuf::from(path));
     let mut points = if recursive { mount_points() } else { Vec::new() };
     points.retain(|point| Path::new(point).starts_with(&top));
-    // What a mount is on is listed before it, and what covers it after it.
+    // In the mount table, a mount's parent is listed before it, and a mount that covers it after it.
     let has_cover = |each: &str| {
         let mut later = points.iter().skip_while(|other| *other != each);
         later.any(|other| other != each && Path::new(each).starts_with(other))
     };
-    let below = points.iter().map(String::as_str).filter(|point| Path::new(point) != top.as_path());
-    for each in std::iter::once(path).chain(below) {
+    let submounts = points.iter().map(String::as_str).filter(|point| Path::new(point) != top.as_path());
+    for each in std::iter::once(path).chain(submounts) {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | add | current_mount_flags(each);
         match mount(None::<&str>, each, None::<&str>, flags, None::<&str>) {
             // Another mount covers it: only a process that could change its flags anyway can reach it.
@@ -628,7 +631,7 @@ fn make_all_read_only(path: &str) -> io::Result<()> {
     sys::mount_api::set_attributes(top.as_fd(), true, (libc::MOUNT_ATTR_RDONLY, 0), None)
 }
 
-/// A remount would otherwise clear what the source's file system was mounted with.
+/// The current flags of a mount, which a remount would otherwise clear.
 pub(crate) fn current_mount_flags(path: &str) -> MsFlags {
     let Ok(status) = statvfs(path) else {
         return MsFlags::empty();
@@ -692,7 +695,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layer_names_are_escaped() {
+    fn overlayfs_layer_names_are_escaped() {
         assert_eq!(escape_overlay_path("a:b,c\\d", true), "a\\:b\\,c\\\\d");
         assert_eq!(escape_overlay_path("a:b", false), "a:b");
     }
@@ -706,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_that_would_undo_the_container_are_refused() {
+    fn root_proc_and_relative_mount_targets_are_rejected() {
         for bad in ["/", "//.", "relative", "/a/../b", "/proc", "/proc/sys", "//./proc/1"] {
             assert!(validate_mount_target(bad).is_err(), "{bad}");
         }
@@ -722,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_no_mount_over_what_others_go_by() {
+    fn symlinks_cannot_redirect_mounts_onto_root_proc_or_dev() {
         for bad in ["/", "/proc", "/proc/1", "/dev", "/dev/.skep", "/dev/.skep/0"] {
             assert!(!is_safe_target(Path::new(bad), "/data"), "{bad}");
         }
@@ -733,35 +736,38 @@ mod tests {
         assert!(is_safe_target(Path::new("/dev"), "//dev/"));
     }
 
-    /// Who is given all of the host to read, as its monitors are, gets these, too.
+    /// A container that mounts the whole host read-only, as monitoring agents do, gets its covered mounts too.
     #[test]
-    fn mounts_that_no_path_leads_to_keep_nothing_from_being_read_only() {
+    fn covered_mounts_do_not_prevent_recursive_read_only_remount() {
         let directory = tempfile::tempdir().unwrap();
         let top = directory.path().canonicalize().unwrap();
-        let apart = std::thread::spawn(move || {
+        let worker = std::thread::spawn(move || {
             unshare_mounts().unwrap();
-            for place in [top.clone(), top.join("a/covered"), top.join("a")] {
-                std::fs::create_dir_all(&place).unwrap();
-                mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            for mount_point in [top.clone(), top.join("a/covered"), top.join("a")] {
+                std::fs::create_dir_all(&mount_point).unwrap();
+                mount(Some("tmpfs"), &mount_point, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             }
-            // The second goes mount by mount, as everything does on older kernels.
-            for (add, seen) in [(MsFlags::MS_RDONLY, FsFlags::ST_RDONLY), (MsFlags::MS_NOSUID, FsFlags::ST_NOSUID)] {
+            // `nosuid` is applied mount by mount, as every flag is on older kernels.
+            for (add, expected) in [(MsFlags::MS_RDONLY, FsFlags::ST_RDONLY), (MsFlags::MS_NOSUID, FsFlags::ST_NOSUID)]
+            {
                 remount_with_flags(&top.display().to_string(), add, true).unwrap();
-                assert!(statvfs(&top.join("a")).unwrap().flags().contains(seen));
+                assert!(statvfs(&top.join("a")).unwrap().flags().contains(expected));
             }
         });
-        apart.join().unwrap();
+        worker.join().unwrap();
     }
 
     #[test]
-    fn covered_mounts_keep_nobody_from_the_files_of_a_container_that_does_not_run() {
+    fn covered_mounts_do_not_block_access_to_stopped_container_files() {
         let directory = tempfile::tempdir().unwrap();
         let top = directory.path().canonicalize().unwrap();
-        let apart = std::thread::spawn(move || {
+        let worker = std::thread::spawn(move || {
             unshare_mounts().unwrap();
-            for place in ["lent/a/covered", "lent/a", "root/host/earlier"].map(|place| top.join(place)) {
-                std::fs::create_dir_all(&place).unwrap();
-                mount(Some("tmpfs"), &place, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            for mount_point in
+                ["lent/a/covered", "lent/a", "root/host/earlier"].map(|mount_point| top.join(mount_point))
+            {
+                std::fs::create_dir_all(&mount_point).unwrap();
+                mount(Some("tmpfs"), &mount_point, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             }
             let kind = MountKind::Bind {
                 source: top.join("lent"),
@@ -776,12 +782,12 @@ mod tests {
             };
             let root = Root::open(&top.join("root")).unwrap();
             bind_mount_into_root(&root, &Mount { target: "/host".to_owned(), read_only: true, kind }).unwrap();
-            // This goes mount by mount.
+            // `nosuid` is applied mount by mount.
             let mounted = open_mount_target(&root, "/host", Missing::Fail).unwrap();
             remount_with_flags(&descriptor_path(&mounted), MsFlags::MS_NOSUID, true).unwrap();
             let flags = statvfs(&top.join("root/host/a")).unwrap().flags();
             assert!(flags.contains(FsFlags::ST_RDONLY | FsFlags::ST_NOSUID));
         });
-        apart.join().unwrap();
+        worker.join().unwrap();
     }
 }

@@ -1,8 +1,7 @@
 //! The second stage of the mount tree: inside the container's namespaces, after the pivot.
 //!
-//! Called by the container's first process before it reports ready. Everything mounted here is a
-//! file system of the kernel's own, or was bound by the first stage; nothing of the image is
-//! looked at except as a target below a root that only this process can reach yet.
+//! Called by the container's init process before it reports ready. Everything mounted here is a kernel file system, or was bound by the
+//! first stage. The image is accessed only for mount targets, below a root that no other process can reach yet.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,15 +27,15 @@ use super::user::Identity;
 use super::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::error_chain::DisplayChain;
 
-/// Where a container has its cgroups.
+/// The cgroup mount point in a container.
 const CGROUPS: &str = "/sys/fs/cgroup";
 /// The staging path for a kernel file system before it replaces the host's.
 const REPLACEMENT_STAGE: &str = "/dev/.skep-renewed";
 
-/// What the second stage has to do, decided outside.
+/// The settings of the second stage, decided outside the container.
 #[derive(Debug, Clone)]
 pub(crate) struct PostPivotConfig {
-    pub(crate) late: Vec<DeferredMount>,
+    pub(crate) deferred: Vec<DeferredMount>,
     pub(crate) cgroups: Layout,
     pub(crate) masked_paths: Vec<String>,
     pub(crate) read_only_paths: Vec<String>,
@@ -47,10 +46,10 @@ pub(crate) struct PostPivotConfig {
     /// The container is rootless: the host's `/proc` and `/sys` were bind-mounted, and some of the later setup is not
     /// permitted.
     pub(crate) of_user: bool,
-    /// The host's /proc was bound for libcontainer's sake.
+    /// The host's `/proc` was bind-mounted for libcontainer.
     pub(crate) borrowed_proc: bool,
-    /// A user's mount takes the place of /dev/mqueue.
-    pub(crate) own_mqueue: bool,
+    /// A user-specified mount replaces `/dev/mqueue`.
+    pub(crate) custom_mqueue: bool,
     /// The IPC namespace is new, and so are its message queues.
     pub(crate) private_ipc: bool,
     pub(crate) device_nodes: Vec<DeviceNode>,
@@ -64,9 +63,9 @@ pub(super) fn hardened_mount_flags() -> MsFlags {
     MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC | MsFlags::MS_NODEV
 }
 
-fn mount_failure(what: &str) -> impl FnOnce(nix::Error) -> ProcessError {
-    let what = what.to_owned();
-    move |error| setup_error(&format!("cannot mount {what}"), error.desc())
+fn mount_failure(subject: &str) -> impl FnOnce(nix::Error) -> ProcessError {
+    let subject = subject.to_owned();
+    move |error| setup_error(&format!("cannot mount {subject}"), error.desc())
 }
 
 fn mount_file_system(kind: &str, path: &str, flags: MsFlags, data: &str) -> Result<(), ProcessError> {
@@ -87,9 +86,9 @@ pub(crate) fn mount_kernel_file_systems(inside: &PostPivotConfig) -> Result<(), 
         mount_file_system("proc", "/proc", hardened_mount_flags(), "")?;
         mount_file_system("sysfs", "/sys", sys_flags, "")?;
     }
-    // Of a namespace that is the host's, a user gets neither message queues nor cgroups.
+    // A rootless user cannot mount message queues or cgroups of a host namespace.
     let unless_hosts = |mounted: Result<(), ProcessError>| if inside.of_user { Ok(()) } else { mounted };
-    if !inside.own_mqueue {
+    if !inside.custom_mqueue {
         let mounted = mount_file_system("mqueue", "/dev/mqueue", hardened_mount_flags(), "");
         if mounted.is_ok() && inside.private_ipc && !inside.label.is_empty() {
             // The file system exists as long as its namespace, so a mount option cannot label it.
@@ -99,14 +98,14 @@ pub(crate) fn mount_kernel_file_systems(inside: &PostPivotConfig) -> Result<(), 
         unless_hosts(mounted)?;
     }
     let replaced = inside
-        .late
+        .deferred
         .iter()
-        .any(|late| matches!(late.target.trim_end_matches('/'), "/sys" | "/sys/fs" | "/sys/fs/cgroup"));
+        .any(|deferred| matches!(deferred.target.trim_end_matches('/'), "/sys" | "/sys/fs" | "/sys/fs/cgroup"));
     if !replaced && Path::new(CGROUPS).exists() {
         unless_hosts(mount_cgroups(CGROUPS, &inside.cgroups, inside.writable_cgroups, &inside.label))?;
     }
-    for late in inside.late.iter().filter(|late| !is_dev_mount(late)) {
-        move_deferred_mount(late)?;
+    for deferred in inside.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
+        move_deferred_mount(deferred)?;
     }
     for (name, value) in &inside.sysctls {
         set_sysctl(name, value)?;
@@ -143,10 +142,10 @@ fn replace_host_mount(kind: &str, path: &str, flags: MsFlags) -> Result<(), Proc
 /// Gives the device nodes without a specified owner to the container's user. Call before [`finish_deferred_mounts`]: after it, `/dev`
 /// may be the host's.
 pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Result<(), ProcessError> {
-    let Ok(own) = stat("/dev") else { return Ok(()) };
+    let Ok(dev_status) = stat("/dev") else { return Ok(()) };
     for node in inside.device_nodes.iter().filter(|node| node.uid.is_none() || node.gid.is_none()) {
-        // A user's mount may have taken its place, too.
-        if !lstat(node.target.as_str()).is_ok_and(|status| status.st_dev == own.st_dev) {
+        // A user-specified mount may have replaced the node.
+        if !lstat(node.target.as_str()).is_ok_and(|status| status.st_dev == dev_status.st_dev) {
             continue;
         }
         let owner = (node.uid.unwrap_or(identity.uid), node.gid.unwrap_or(identity.gid));
@@ -158,18 +157,18 @@ pub(crate) fn chown_devices(inside: &PostPivotConfig, identity: &Identity) -> Re
 
 /// Does the last mount, after which `/dev` has nothing of skep's except what the user requested.
 pub(crate) fn finish_deferred_mounts(inside: &PostPivotConfig) -> Result<(), ProcessError> {
-    if inside.late.is_empty() {
+    if inside.deferred.is_empty() {
         return Ok(());
     }
-    let dev = inside.late.iter().find(|late| is_dev_mount(late));
-    for late in inside.late.iter().filter(|late| !is_dev_mount(late)) {
-        // A directory or a file; whichever it is not, fails.
-        if std::fs::remove_dir(&late.stage).is_err() && std::fs::remove_file(&late.stage).is_err() {
-            tracing::debug!(path = late.stage, "cannot remove a staging mount point");
+    let dev = inside.deferred.iter().find(|deferred| is_dev_mount(deferred));
+    for deferred in inside.deferred.iter().filter(|deferred| !is_dev_mount(deferred)) {
+        // The mount point is either a directory or a file, so try both removals.
+        if std::fs::remove_dir(&deferred.stage).is_err() && std::fs::remove_file(&deferred.stage).is_err() {
+            tracing::debug!(path = deferred.stage, "cannot remove a staging mount point");
         }
     }
     match dev {
-        Some(late) => move_deferred_mount(late),
+        Some(deferred) => move_deferred_mount(deferred),
         None => {
             if let Err(error) = std::fs::remove_dir(STAGE) {
                 tracing::debug!(%error, "cannot remove the staging directory");
@@ -179,22 +178,28 @@ pub(crate) fn finish_deferred_mounts(inside: &PostPivotConfig) -> Result<(), Pro
     }
 }
 
-fn is_dev_mount(late: &DeferredMount) -> bool {
-    late.target.trim_matches('/') == "dev"
+fn is_dev_mount(deferred: &DeferredMount) -> bool {
+    deferred.target.trim_matches('/') == "dev"
 }
 
-fn move_deferred_mount(late: &DeferredMount) -> Result<(), ProcessError> {
-    let missing = match std::fs::metadata(&late.stage) {
+fn move_deferred_mount(deferred: &DeferredMount) -> Result<(), ProcessError> {
+    let missing = match std::fs::metadata(&deferred.stage) {
         Ok(metadata) if metadata.is_dir() => Missing::MakeDirectory,
         _ => Missing::MakeFile,
     };
-    let open = || resolve_mount_target(&Root::open(Path::new("/"))?, &late.target, Links::Follow, missing);
-    let target = open().map_err(|error| setup_error(&format!("cannot mount on {}", late.target), error))?;
-    mount(Some(late.stage.as_str()), descriptor_path(&target).as_str(), None::<&str>, MsFlags::MS_MOVE, None::<&str>)
-        .map_err(mount_failure(&late.target))
+    let open = || resolve_mount_target(&Root::open(Path::new("/"))?, &deferred.target, Links::Follow, missing);
+    let target = open().map_err(|error| setup_error(&format!("cannot mount on {}", deferred.target), error))?;
+    mount(
+        Some(deferred.stage.as_str()),
+        descriptor_path(&target).as_str(),
+        None::<&str>,
+        MsFlags::MS_MOVE,
+        None::<&str>,
+    )
+    .map_err(mount_failure(&deferred.target))
 }
 
-/// Mounts the hierarchies of the cgroup namespace that this process is in on or below the directory `base`.
+/// Mounts the hierarchies of this process's cgroup namespace on or below `base`.
 pub(super) fn mount_cgroups(base: &str, layout: &Layout, writable: bool, label: &str) -> Result<(), ProcessError> {
     let mut flags = hardened_mount_flags() | MsFlags::MS_RELATIME;
     flags.set(MsFlags::MS_RDONLY, !writable);
@@ -255,7 +260,7 @@ pub(super) fn make_read_only(path: &str) -> Result<(), ProcessError> {
         Err(nix::Error::ENOENT) => return Ok(()),
         Err(error) => return Err(mount_failure(path)(error)),
     }
-    // Found again by its path, since a descriptor still shows what is below the new mount.
+    // Remount by path, since an open descriptor still refers to the file underneath the new mount.
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | current_mount_flags(path);
     mount(None::<&str>, path, None::<&str>, flags, None::<&str>).map_err(mount_failure(path))
 }

@@ -1,9 +1,8 @@
 //! Pre-exec setup: the steps a process takes inside the container before it executes its program.
 //!
-//! One piece of code for the first process and for every one executed later, so that they cannot
-//! differ. The order matters, and is: what the caller had, limits, terminal, descriptors, working directory, bounding set, filter
-//! (if privileges may still be gained: loading it takes CAP_SYS_ADMIN then), groups and user,
-//! capabilities, no_new_privs and filter (otherwise), execve.
+//! The init process and every exec process share this code, so that they cannot differ. The order matters: inherited state, limits,
+//! terminal, descriptors, working directory, bounding set, seccomp filter (if privileges may still be gained: loading it then needs
+//! `CAP_SYS_ADMIN`), groups and user, capabilities, `no_new_privs` and filter (otherwise), execve.
 //!
 //! [`Plan`] is made before the fork, from outside; [`set_up_and_exec`] is called inside and never returns
 //! except with the reason.
@@ -41,8 +40,8 @@ pub(crate) struct Plan {
     pub(crate) working_directory: String,
     pub(crate) user: User,
     pub(crate) capabilities: Grant,
-    pub(crate) treatment: ProcessAttributes,
-    /// The descriptors above the standard streams that are the program's.
+    pub(crate) attributes: ProcessAttributes,
+    /// The descriptors above the standard streams that the program inherits.
     pub(crate) more_files: Vec<RawFd>,
     no_new_privileges: bool,
     filter: Option<Vec<FilterInstruction>>,
@@ -73,7 +72,7 @@ pub(crate) struct ProcessAttributes {
     pub(crate) memory: Option<MemoryPolicy>,
     /// CPU affinity masks of the process that enters a container, before and after it joins the cgroups; empty leaves
     /// the affinity unchanged.
-    pub(crate) processors: [Vec<u64>; 2],
+    pub(crate) cpu_affinity: [Vec<u64>; 2],
 }
 
 /// An rlimit that this host can grant. Unlimited is all bits set, as in the kernel.
@@ -86,7 +85,7 @@ struct Limit {
 }
 
 impl Plan {
-    /// Checks and converts. What this host cannot give is left out, with a warning.
+    /// Validates and converts the process settings. Those that this host cannot provide are dropped with a warning.
     pub(crate) fn new(
         process: &Process,
         privileged: bool,
@@ -115,7 +114,7 @@ impl Plan {
                 privileged,
                 warnings,
             )?),
-            treatment: ProcessAttributes::default(),
+            attributes: ProcessAttributes::default(),
             more_files: Vec::new(),
             no_new_privileges: process.no_new_privileges,
             filter,
@@ -137,13 +136,13 @@ impl Plan {
         self.confinement.as_ref().map(Confinement::proc_fd)
     }
 
-    /// The descriptors above the standard streams that are the program's.
+    /// The descriptors above the standard streams that the program inherits.
     pub(crate) fn preserved_fds(&self) -> impl Iterator<Item = BorrowedFd<'static>> + '_ {
         self.more_files.iter().copied().map(sys::borrow_fd)
     }
 }
 
-/// The value of a variable; the last of several counts.
+/// The value of an environment variable; the last definition wins.
 fn env_value<'a>(environment: &'a [CString], name: &str) -> Option<&'a str> {
     environment.iter().rev().find_map(|entry| entry.to_str().ok()?.strip_prefix(name)?.strip_prefix('='))
 }
@@ -156,10 +155,10 @@ fn c_strings(strings: &[String]) -> Result<Vec<CString>> {
 }
 
 /// Without CAP_SYS_RESOURCE, which a user namespace cannot give, a hard limit cannot be raised above our own.
-fn resolve_rlimits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
+fn resolve_rlimits(requested: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<Limit>> {
     let may_raise = capabilities::is_in_bounding_set(capabilities::SYS_RESOURCE) && !in_user_namespace();
-    let mut limits: Vec<Limit> = Vec::with_capacity(wanted.len());
-    for limit in wanted {
+    let mut limits: Vec<Limit> = Vec::with_capacity(requested.len());
+    for limit in requested {
         let resource = parse_rlimit_name(&limit.name)
             .ok_or_else(|| KernelError::Config(format!("invalid ulimit type: {}", limit.name)))?;
         if limit.soft > limit.hard {
@@ -168,15 +167,15 @@ fn resolve_rlimits(wanted: &[Ulimit], warnings: &mut Vec<String>) -> Result<Vec<
                 limit.soft, limit.hard
             )));
         }
-        let (_, own) =
+        let (_, current_hard) =
             getrlimit(resource).map_err(|error| KernelError::System { call: "getrlimit", source: error.into() })?;
         let mut hard = limit.hard;
-        if hard > own && !may_raise {
+        if hard > current_hard && !may_raise {
             warnings.push(format!(
-                "the limit {} cannot be raised to {hard} without CAP_SYS_RESOURCE: {own} is used",
+                "the limit {} cannot be raised to {hard} without CAP_SYS_RESOURCE: {current_hard} is used",
                 limit.name
             ));
-            hard = own;
+            hard = current_hard;
         }
         limits.retain(|other| other.resource != resource);
         limits.push(Limit { name: limit.name.clone(), resource, soft: limit.soft.min(hard), hard });
@@ -206,23 +205,23 @@ fn parse_rlimit_name(name: &str) -> Option<Resource> {
     })
 }
 
-pub(crate) fn setup_error(what: &str, error: impl std::fmt::Display) -> ProcessError {
-    ProcessError { kind: ProcessErrorKind::Setup, message: format!("{what}: {error}") }
+pub(crate) fn setup_error(context: &str, error: impl std::fmt::Display) -> ProcessError {
+    ProcessError { kind: ProcessErrorKind::Setup, message: format!("{context}: {error}") }
 }
 
 /// Raises the hard limits that need it; that is no longer allowed inside a new user namespace.
 pub(crate) fn raise_hard_rlimits(plan: &Plan) -> Result<(), ProcessError> {
     for Limit { name, resource, hard, .. } in &plan.limits {
         let raise = || -> nix::Result<()> {
-            let (soft, own) = getrlimit(*resource)?;
-            if *hard > own { setrlimit(*resource, soft, *hard) } else { Ok(()) }
+            let (soft, current_hard) = getrlimit(*resource)?;
+            if *hard > current_hard { setrlimit(*resource, soft, *hard) } else { Ok(()) }
         };
         raise().map_err(|error| setup_error(&format!("error setting rlimit {}", capitalised(name)), error.desc()))?;
     }
     Ok(())
 }
 
-/// Makes these the standard streams, if there are some.
+/// Installs `streams`, if any, as the standard streams.
 pub(crate) fn set_standard_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), ProcessError> {
     let mut streams = (0..).zip(streams.into_iter().flatten());
     streams
@@ -234,8 +233,8 @@ pub(crate) fn set_standard_streams(streams: Option<[OwnedFd; 3]>) -> Result<(), 
 /// allowed to trace this one, and would gain its privileges.
 pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
     let loads_as_root = plan.filter.is_some() && !plan.no_new_privileges;
-    let more = loads_as_root.then_some(capabilities::SYS_ADMIN);
-    capabilities::drop_unneeded_capabilities(&plan.capabilities.capability_sets_for_user(0), more)
+    let extra = loads_as_root.then_some(capabilities::SYS_ADMIN);
+    capabilities::drop_unneeded_capabilities(&plan.capabilities.capability_sets_for_user(0), extra)
         .map_err(|error| setup_error("cannot drop capabilities", error))
 }
 
@@ -267,14 +266,14 @@ pub(crate) fn set_up_and_exec_init(
     }
 }
 
-/// The whole pre-exec setup except the final [`exec_from_path`]. Returns the program's environment; `kept` are descriptors
+/// The whole pre-exec setup except the final [`exec_from_path`]. Returns the program's environment; `keep_fds` are descriptors
 /// that stay open besides the program's own and the channel.
 pub(crate) fn set_up_process(
     plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
-    kept: &[BorrowedFd<'_>],
+    keep_fds: &[BorrowedFd<'_>],
 ) -> Result<Vec<CString>, ProcessError> {
     if let Some(confinement) = &plan.confinement {
         confinement
@@ -284,16 +283,16 @@ pub(crate) fn set_up_process(
     if let Some(terminal) = terminal {
         attach_terminal(&terminal).map_err(|error| setup_error("cannot set up the terminal", error))?;
     }
-    // Before any path is looked up: a directory of the host that somebody left open would be below /proc/self/fd
-    // until the program runs (CVE-2024-21626).
-    let mut kept = [kept, &[channel]].concat();
+    // Close descriptors before any path lookup: a leaked host directory would be reachable through `/proc/self/fd` until the exec
+    // (CVE-2024-21626).
+    let mut keep_fds = [keep_fds, &[channel]].concat();
     for file in plan.preserved_fds() {
-        kept.push(file);
+        keep_fds.push(file);
     }
-    sys::close_all_but(&kept)
+    sys::close_all_but(&keep_fds)
         .and_then(|()| plan.preserved_fds().try_for_each(|file| sys::dup_onto(file, file.as_raw_fd())))
         .map_err(|error| setup_error("cannot close inherited file descriptors", error))?;
-    // Only now: without close_range(2) it takes one more descriptor to close the others, which may be more than the limit allows.
+    // Set limits only now: without close_range(2), closing descriptors needs one more descriptor, which the limit may not allow.
     if plan.forgets_starter {
         inherited::reset_inherited_state()?;
     }
@@ -307,14 +306,14 @@ pub(crate) fn set_up_process(
     enter_working_directory(&plan.working_directory)?;
     sys::reset_signals();
 
-    apply_process_attributes(&plan.treatment)?;
+    apply_process_attributes(&plan.attributes)?;
     let sets = plan.capabilities.capability_sets_for_user(identity.uid);
     capabilities::limit_bounding_set(sets.bounding).map_err(|error| setup_error("cannot drop capabilities", error))?;
     if !plan.no_new_privileges {
         load_seccomp_filter(plan, channel)?;
     }
     if identity.uid != 0 && sets.permitted != 0 {
-        // Until the next execve: another user than root would lose all of them here.
+        // A non-root user would lose all capabilities on setuid; keep them until the next execve.
         nix::sys::prctl::set_keepcaps(true).map_err(|error| setup_error("cannot keep capabilities", error))?;
     }
     let groups = Some(identity.groups.as_slice()).filter(|_| !plan.keeps_groups);
@@ -345,18 +344,18 @@ fn describe_setuid_error(identity: &Identity, error: io::Error) -> ProcessError 
     }
 }
 
-fn apply_process_attributes(treatment: &ProcessAttributes) -> Result<(), ProcessError> {
-    if let Some(scheduling) = &treatment.scheduling {
+fn apply_process_attributes(attributes: &ProcessAttributes) -> Result<(), ProcessError> {
+    if let Some(scheduling) = &attributes.scheduling {
         schedule::set_scheduling(scheduling).map_err(|error| setup_error("cannot set the scheduler", error))?;
     }
-    if let Some((class, priority)) = treatment.io_priority {
+    if let Some((class, priority)) = attributes.io_priority {
         schedule::set_io_priority(class, priority)
             .map_err(|error| setup_error("cannot set the I/O priority", error))?;
     }
-    if let Some(personality) = treatment.personality {
+    if let Some(personality) = attributes.personality {
         schedule::set_personality(personality).map_err(|error| setup_error("cannot set the personality", error))?;
     }
-    if let Some(memory) = &treatment.memory {
+    if let Some(memory) = &attributes.memory {
         schedule::set_memory_policy(memory).map_err(|error| setup_error("cannot set the memory policy", error))?;
     }
     Ok(())
@@ -371,10 +370,10 @@ fn capitalised(name: &str) -> String {
 /// it.
 fn load_seccomp_filter(plan: &Plan, channel: BorrowedFd<'_>) -> Result<(), ProcessError> {
     let Some(filter) = &plan.filter else { return Ok(()) };
-    let asked_at = sys::install_seccomp_filter(filter, plan.agent.is_some(), plan.filter_flags)
+    let notify_fd = sys::install_seccomp_filter(filter, plan.agent.is_some(), plan.filter_flags)
         .map_err(|error| setup_error("cannot load the seccomp filter", error))?;
-    match asked_at {
-        Some(asked_at) => report_step_and_wait(channel, Step::Filtered(asked_at.as_raw_fd()))
+    match notify_fd {
+        Some(notify_fd) => report_step_and_wait(channel, Step::Filtered(notify_fd.as_raw_fd()))
             .map_err(|error| setup_error("no seccomp agent is attached to handle the filter's notifications", error)),
         None => Ok(()),
     }
@@ -389,8 +388,8 @@ fn attach_terminal(terminal: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Programs reopen /dev/stdout and its kin (nginx's log files are links to them): the streams
-/// have to belong to the user. Best effort, as some kinds of files have no owner to change.
+/// Programs reopen `/dev/stdout` and the like (nginx's log files are links to them), so the streams must belong to the user. Best effort,
+/// as some kinds of files have no owner to change.
 fn chown_standard_streams(uid: u32) {
     for stream in 0..3 {
         let stream: BorrowedFd<'_> = sys::borrow_fd(stream);
@@ -424,8 +423,8 @@ fn enter_working_directory(directory: &str) -> Result<(), ProcessError> {
 /// The errno description without Rust's "(os error N)".
 pub(crate) fn errno_text(error: io::Error) -> String {
     let text = error.to_string();
-    let words = text.split(" (os error").next().unwrap_or_default();
-    let mut letters = words.chars();
+    let message = text.split(" (os error").next().unwrap_or_default();
+    let mut letters = message.chars();
     match letters.next() {
         Some(first) => first.to_lowercase().chain(letters).collect(),
         None => text,
@@ -494,7 +493,7 @@ fn not_runnable_error(name: &str, denied: Option<&str>) -> ProcessError {
     }
 }
 
-/// The file is there, but the kernel cannot run it.
+/// The error for a file that exists but that the kernel cannot execute.
 fn exec_error(path: &str, error: &io::Error) -> ProcessError {
     let kind = match error.raw_os_error() {
         Some(libc::ENOENT) => ProcessErrorKind::NotFound,
@@ -531,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_before_anything_is_made() {
+    fn pre_exec_plan_rejects_invalid_process_settings() {
         let bad = |change: fn(&mut Process)| {
             let mut process = process();
             change(&mut process);
@@ -557,9 +556,9 @@ mod tests {
         })
     }
 
-    /// Capabilities are a thread's own.
+    /// Each case runs on its own thread, because capabilities are per thread.
     #[test]
-    fn who_enters_a_container_holds_little_more_than_its_programs() {
+    fn process_entering_container_keeps_only_setup_and_program_capabilities() {
         let sets = |filter: Option<Vec<FilterInstruction>>, no_new_privileges| {
             let process = Process { capabilities: vec!["KILL".to_owned()], no_new_privileges, ..process() };
             let enter = move || {
@@ -569,23 +568,23 @@ mod tests {
             std::thread::spawn(enter).join().unwrap()
         };
         let kill = 1 << 5;
-        let held = kill | (0x0180_01c3 & own_sets()[2]);
-        assert_eq!(sets(None, false), [held, held, kill]);
-        assert_eq!(sets(Some(Vec::new()), true), [held, held, kill]);
-        // Only with this one is a filter loaded where privileges can still be gained.
-        let loads = held | 1 << capabilities::SYS_ADMIN;
+        let retained = kill | (0x0180_01c3 & own_sets()[2]);
+        assert_eq!(sets(None, false), [retained, retained, kill]);
+        assert_eq!(sets(Some(Vec::new()), true), [retained, retained, kill]);
+        // Loading a seccomp filter without `no_new_privs` requires `CAP_SYS_ADMIN`.
+        let loads = retained | 1 << capabilities::SYS_ADMIN;
         assert_eq!(sets(Some(Vec::new()), false), [loads, loads, kill]);
     }
 
     #[test]
-    fn the_last_of_several_variables_counts() {
+    fn last_duplicate_environment_variable_wins() {
         let plan = plan(&process()).unwrap();
         assert_eq!(env_value(&plan.environment, "PATH"), Some("/bin"));
         assert!(plan.add_home);
     }
 
     #[test]
-    fn the_kernels_words_are_as_go_writes_them() {
+    fn errno_text_matches_go_wording() {
         let error = io::Error::from_raw_os_error(libc::ENOENT);
         assert_eq!(errno_text(error), "no such file or directory");
     }

@@ -32,7 +32,7 @@ pub(crate) fn try_reap_child(pid: Option<i32>) -> io::Result<Option<(i32, i32)>>
     }
 }
 
-/// Sends a signal, real-time ones included, to a process; nothing if it has ended.
+/// Sends a signal, real-time ones included, to a process; does nothing if it has exited.
 pub(crate) fn signal_if_alive(process: ProcessId, number: i32) -> io::Result<()> {
     if !process.is_alive() {
         return Ok(());
@@ -64,16 +64,16 @@ pub(crate) fn own_pidfd() -> Option<std::os::fd::OwnedFd> {
     pidfd_open(getpid(), PidfdFlags::empty()).ok()
 }
 
-/// The time to write into files.
+/// The current time, for timestamps in files.
 #[expect(clippy::disallowed_methods, reason = "containers use the host's real clock, and only this function reads it")]
 pub(crate) fn now() -> Timestamp {
     Timestamp::now()
 }
 
-/// The deadline `left` from now, in milliseconds since boot, including suspend. This clock cannot be set.
-pub(crate) fn boot_deadline_ms(left: Duration) -> u64 {
+/// The deadline `remaining` from now, in milliseconds since boot, including suspend. This clock cannot be set.
+pub(crate) fn boot_deadline_ms(remaining: Duration) -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
-    u64::try_from(now.saturating_add(left).as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(now.saturating_add(remaining).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A PID with its start time, which guards against PID reuse.
@@ -86,15 +86,15 @@ pub struct ProcessId {
 }
 
 impl ProcessId {
-    /// Whether the process is there and has not ended (a zombie has).
+    /// Whether the process exists and has not exited (a zombie has).
     pub fn is_alive(self) -> bool {
         skep_common::procfs::start_ticks(self.pid) == Some(self.start_time)
     }
 
-    /// Waits up to `patience` for the process to exit. A killed process does not exit instantly.
-    pub(crate) fn wait_for_exit(self, patience: Duration) {
-        let begun = Instant::now();
-        while self.is_alive() && begun.elapsed() < patience {
+    /// Waits up to `timeout` for the process to exit. A killed process does not exit instantly.
+    pub(crate) fn wait_for_exit(self, timeout: Duration) {
+        let started = Instant::now();
+        while self.is_alive() && started.elapsed() < timeout {
             sleep(Duration::from_millis(1));
         }
     }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     #[allow(clippy::zombie_processes, reason = "reap is what waits for it")]
-    fn whatever_signal_kills_a_child_it_is_reaped() {
+    fn child_killed_by_any_signal_is_reaped_with_its_exit_code() {
         for (script, expected) in [("exit 7", 7), ("kill -9 $$", 137), ("kill -40 $$", 168), ("kill -64 $$", 192)] {
             let child = std::process::Command::new("sh").args(["-c", script]).spawn().unwrap();
             let pid = child.id() as i32;
@@ -122,9 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn this_process_lives_and_another_start_time_does_not() {
-        let own = current_process_id();
-        assert!(own.is_alive());
-        assert!(!ProcessId { start_time: own.start_time + 1, ..own }.is_alive());
+    fn process_liveness_requires_matching_start_time() {
+        let current = current_process_id();
+        assert!(current.is_alive());
+        assert!(!ProcessId { start_time: current.start_time + 1, ..current }.is_alive());
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct Peer {
     /// Path inside the container.
     target: String,
     /// The device and inode expected at the target.
-    shown: (u64, u64),
+    file_id: (u64, u64),
     of_host: Rc<OwnedFd>,
 }
 
@@ -56,22 +56,22 @@ struct HostMounts {
 /// [`KernelError::NotShared`]: the host's mount is not a shared mount.
 pub(crate) fn find_host_peers(mounts: &[Mount], warnings: &mut Vec<String>) -> Result<Vec<Peer>> {
     let mut found = Vec::new();
-    for wanted in mounts {
-        let MountKind::Bind { source, propagation, recursive, .. } = &wanted.kind else { continue };
+    for requested in mounts {
+        let MountKind::Bind { source, propagation, recursive, .. } = &requested.kind else { continue };
         if !matches!(propagation, Propagation::Shared | Propagation::Rshared) {
             continue;
         }
         if !mount_api::supports_peer_group_join() {
-            warnings.push(propagation_warning(&wanted.target, "this needs Linux 5.15 or later"));
+            warnings.push(propagation_warning(&requested.target, "this needs Linux 5.15 or later"));
             continue;
         }
         match HostMounts::for_source(source).map_err(|error| mount_source_error(source, error))? {
             Some(host) => {
                 let with_below = *recursive && *propagation == Propagation::Rshared;
-                host.collect_peers(source, &wanted.target, with_below, &mut found)?;
+                host.collect_peers(source, &requested.target, with_below, &mut found)?;
             }
             None => warnings.push(propagation_warning(
-                &wanted.target,
+                &requested.target,
                 "no process is left in the original mount namespace; start it again",
             )),
         }
@@ -83,21 +83,23 @@ fn mount_source_error(path: &Path, source: io::Error) -> KernelError {
     KernelError::MountSource { path: path.to_owned(), source }
 }
 
-pub(super) fn propagation_warning(target: &str, why: &str) -> String {
-    format!("mounts below {target} inside the container will not propagate to the host: {why}")
+pub(super) fn propagation_warning(target: &str, reason: &str) -> String {
+    format!("mounts below {target} inside the container will not propagate to the host: {reason}")
 }
 
 impl HostMounts {
     /// `None` if no process is left in the mount namespace that this process came from.
     fn for_source(source: &Path) -> io::Result<Option<Self>> {
         let Some(namespace) = harden::original_mount_namespace() else { return Ok(None) };
-        let wanted = device_and_inode(&stat(source)?);
+        let expected = device_and_inode(&stat(source)?);
         for entry in fs::read_dir("/proc")?.flatten() {
             let process = entry.path();
-            let is_there = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
+            let in_namespace = fs::read_link(process.join("ns/mnt")).is_ok_and(|link| link.as_os_str() == &*namespace);
             let root = process.join("root");
             // The process may have another root, or the namespace ID may have been reused.
-            if is_there && stat(&join_under_root(&root, source)).is_ok_and(|found| device_and_inode(&found) == wanted) {
+            if in_namespace
+                && stat(&join_under_root(&root, source)).is_ok_and(|found| device_and_inode(&found) == expected)
+            {
                 let Ok(table) = fs::read_to_string(process.join("mountinfo")) else { continue };
                 return Ok(Some(Self { root, table: table.lines().filter_map(MountInfoEntry::parse).collect() }));
             }
@@ -105,32 +107,33 @@ impl HostMounts {
         Ok(None)
     }
 
-    /// The mount that a source is on and, if asked for, those below the source.
+    /// Collects the mount that contains a source and, if requested, the mounts below the source.
     fn collect_peers(&self, source: &Path, target: &str, with_below: bool, found: &mut Vec<Peer>) -> Result<()> {
         let failed = |error| mount_source_error(source, error);
         let real = fs::canonicalize(source).map_err(failed)?;
         let opened = self.open_host_path(&real).map_err(failed)?;
         let id = mount_id(&opened).map_err(failed)?;
-        let own = self.table.iter().find(|entry| entry.id == id);
-        let own = own.ok_or_else(|| failed(io::Error::other("the mount no longer exists on the host")))?;
-        if !own.is_shared {
-            return Err(KernelError::NotShared { path: source.to_owned(), mount: own.point.clone() });
+        let source_mount = self.table.iter().find(|entry| entry.id == id);
+        let source_mount =
+            source_mount.ok_or_else(|| failed(io::Error::other("the mount no longer exists on the host")))?;
+        if !source_mount.is_shared {
+            return Err(KernelError::NotShared { path: source.to_owned(), mount: source_mount.point.clone() });
         }
-        let mut add = |entry: &MountInfoEntry, target: String, shown: &OwnedFd| -> io::Result<()> {
+        let mut add = |entry: &MountInfoEntry, target: String, source_fd: &OwnedFd| -> io::Result<()> {
             let of_host = self.open_host_path(Path::new(&entry.point))?;
-            // Another mount may lie on top of it.
+            // Another mount may cover this one.
             if mount_id(&of_host)? == entry.id {
-                found.push(Peer { target, shown: device_and_inode(&fstat(shown)?), of_host: Rc::new(of_host) });
+                found.push(Peer { target, file_id: device_and_inode(&fstat(source_fd)?), of_host: Rc::new(of_host) });
             }
             Ok(())
         };
-        add(own, target.to_owned(), &opened).map_err(failed)?;
+        add(source_mount, target.to_owned(), &opened).map_err(failed)?;
         for entry in self.table.iter().filter(|entry| with_below && entry.is_shared && entry.id != id) {
             let Ok(rest) = Path::new(&entry.point).strip_prefix(&real) else { continue };
             let target = Path::new(target).join(rest).display().to_string();
             // An unreachable mount, such as a user's own file system, is not available to the container either.
             if let Err(error) =
-                self.open_host_path(Path::new(&entry.point)).and_then(|shown| add(entry, target, &shown))
+                self.open_host_path(Path::new(&entry.point)).and_then(|source_fd| add(entry, target, &source_fd))
             {
                 tracing::debug!(%error, path = entry.point, "cannot share a mount with a container");
             }
@@ -171,8 +174,8 @@ pub(crate) fn join_peer_groups(peers: &[Peer]) -> Vec<String> {
 
 fn join_host_peer_group(peer: &Peer) -> io::Result<()> {
     let mounted = Root::open(Path::new("/"))?.resolve_path(&peer.target, Links::Follow, Missing::Fail)?;
-    if device_and_inode(&fstat(&mounted)?) != peer.shown {
-        // The user has mounted something else there.
+    if device_and_inode(&fstat(&mounted)?) != peer.file_id {
+        // The user has mounted something else on the target.
         return Ok(());
     }
     // Only a mount that is in no peer group can join one.
@@ -186,17 +189,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_says_which_mounts_are_shared() {
+    fn mountinfo_parser_detects_shared_mounts() {
         let entry = |line: &str| MountInfoEntry::parse(line).unwrap();
-        let of = |id, point: &str, is_shared| MountInfoEntry { id, point: point.to_owned(), is_shared };
-        assert_eq!(entry("36 35 98:0 /x /a\\040b rw shared:1 master:2 - ext4 /dev/x rw"), of(36, "/a b", true));
-        assert_eq!(entry("37 35 98:0 / /a rw master:2 - ext4 shared:1 rw"), of(37, "/a", false));
-        assert_eq!(entry("38 35 98:0 / /a rw - ext4 /dev/x rw"), of(38, "/a", false));
+        let expected = |id, point: &str, is_shared| MountInfoEntry { id, point: point.to_owned(), is_shared };
+        assert_eq!(entry("36 35 98:0 /x /a\\040b rw shared:1 master:2 - ext4 /dev/x rw"), expected(36, "/a b", true));
+        assert_eq!(entry("37 35 98:0 / /a rw master:2 - ext4 shared:1 rw"), expected(37, "/a", false));
+        assert_eq!(entry("38 35 98:0 / /a rw - ext4 /dev/x rw"), expected(38, "/a", false));
         assert_eq!(MountInfoEntry::parse("x"), None);
     }
 
     #[test]
-    fn a_file_tells_on_which_mount_it_is() {
+    fn mount_id_of_open_file_matches_mountinfo() {
         let id = mount_id(fs::File::open("/proc/self/status").unwrap()).unwrap();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let found = table.lines().filter_map(MountInfoEntry::parse).find(|entry| entry.id == id);

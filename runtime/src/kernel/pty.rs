@@ -1,4 +1,4 @@
-//! Pseudo-terminals of a container, made inside it.
+//! Creates pseudo-terminals inside a container.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,17 +14,16 @@ use crate::kernel::sys::terminal;
 
 /// Opens a new pair (master, slave) in this process' `/dev/pts`.
 ///
-/// In a container that runs already, its root may have replaced what is there: so the device and
-/// its file system are checked, and the slave comes from the master, not from a path
-/// (CVE-2025-52565).
+/// In a running container, its root user may have replaced these files. So the device and its file system are checked, and the slave is
+/// opened from the master, not by path (CVE-2025-52565).
 pub(crate) fn open_pair(size: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    // Opening a device that is not a terminal may have effects: look at it first.
-    let look = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let seen = open("/dev/pts/ptmx", look, Mode::empty())?;
-    let status = fstat(&seen)?;
+    // Opening a device that is not a terminal may have side effects, so inspect it through `O_PATH` first.
+    let path_flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let path_fd = open("/dev/pts/ptmx", path_flags, Mode::empty())?;
+    let status = fstat(&path_fd)?;
     let is_device = file_type_of(&status) == SFlag::S_IFCHR;
-    let file_system = fstatfs(&seen)?.filesystem_type();
+    let file_system = fstatfs(&path_fd)?.filesystem_type();
     if !is_device || status.st_rdev != makedev(5, 2) || file_system != DEVPTS_SUPER_MAGIC {
         return Err(io::Error::other("/dev/pts/ptmx is not a terminal multiplexer"));
     }

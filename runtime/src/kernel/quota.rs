@@ -44,17 +44,18 @@ impl Drop for Device {
     }
 }
 
-/// Limits the directories of a container or a volume to `bytes` in total. They must be empty and inside `own`.
+/// Limits the directories of a container or a volume to `bytes` in total. They must be empty and inside `base_dir`.
 ///
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system does not enforce quotas.
-pub(crate) fn set_size_quota(id: &str, own: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
-    let device = Device::for_directory(own)
+pub(crate) fn set_size_quota(id: &str, base_dir: &Path, directories: &[PathBuf], bytes: u64) -> Result<()> {
+    let device = Device::for_directory(base_dir)
         .ok()
         .filter(|device| quota::is_project_quota_enforced(&device.path))
         .ok_or(KernelError::NoQuotas)?;
-    let failed = |source: io::Error| KernelError::File { action: "limit the size of", path: own.to_owned(), source };
-    // The greatest number stands for no project at all.
+    let failed =
+        |source: io::Error| KernelError::File { action: "limit the size of", path: base_dir.to_owned(), source };
+    // `u32::MAX` means no project.
     let mut projects = (preferred_project_id(id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
     let project =
         projects.find(|project| !quota::is_project_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
@@ -70,16 +71,17 @@ pub(crate) fn inherit_project(before: &Path, next: &Path) -> io::Result<()> {
     let project = File::open(before).and_then(|opened| quota::inherited_project_id(opened.as_fd()));
     match project {
         Ok(Some(project)) => File::open(next).and_then(|opened| quota::set_project(opened.as_fd(), project)),
-        // Most file systems know of none.
+        // Most file systems do not support project IDs.
         _ => Ok(()),
     }
 }
 
 /// Releases the directory's project, if skep assigned it. The ID can be reused once its files are gone.
-pub(crate) fn release_project_quota(own: &Path, directory: &Path) {
+pub(crate) fn release_project_quota(base_dir: &Path, directory: &Path) {
     let project = File::open(directory).and_then(|opened| quota::inherited_project_id(opened.as_fd()));
     let Ok(Some(project @ FIRST_PROJECT_ID..)) = project else { return };
-    if let Err(error) = Device::for_directory(own).and_then(|device| quota::set_project_limit(&device.path, project, 0))
+    if let Err(error) =
+        Device::for_directory(base_dir).and_then(|device| quota::set_project_limit(&device.path, project, 0))
     {
         tracing::warn!(%error, project, "cannot remove the project quota of deleted files");
     }
@@ -95,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_project_follows_from_the_containers_id() {
+    fn quota_project_id_is_derived_from_container_id() {
         assert_eq!(preferred_project_id("000000ff00"), 0x8000_00ff);
         assert_eq!(preferred_project_id("8123456789"), 0x8123_4567);
         assert_eq!(preferred_project_id("x"), FIRST_PROJECT_ID);

@@ -39,7 +39,7 @@ impl ContentsMemfd {
     /// Writes the contents to a new memfd.
     ///
     /// # Errors
-    /// There is no memory, or no descriptor left.
+    /// Out of memory or file descriptors.
     pub(crate) fn new<'a>(contents: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<Self> {
         let mut file = File::from(memfd_create(c"skep-files", MFdFlags::MFD_CLOEXEC)?);
         let sizes = contents.into_iter().map(|content| file.write_all(content).map(|()| content.len() as u64));
@@ -47,15 +47,15 @@ impl ContentsMemfd {
         Ok(Self { file, sizes })
     }
 
-    /// Returns a copy in which each entry that has a size is replaced from `news`, a memfd sent by another process.
+    /// Returns a copy in which each entry that has a size is replaced from `updates`, a memfd sent by another process.
     ///
     /// # Errors
     /// As of [`ContentsMemfd::new`] and [`ContentsMemfd::read`].
-    pub(crate) fn with_updates(&self, news: File, sizes: &[Option<u64>]) -> io::Result<Self> {
+    pub(crate) fn with_updates(&self, updates: File, sizes: &[Option<u64>]) -> io::Result<Self> {
         let mut contents = self.read()?;
-        let news = Self::from_received(news, sizes.iter().flatten().copied().collect()).read()?;
-        let places = contents.0.iter_mut().zip(sizes).filter(|(_, size)| size.is_some());
-        places.zip(news.0).for_each(|((content, _), new)| *content = new);
+        let updates = Self::from_received(updates, sizes.iter().flatten().copied().collect()).read()?;
+        let slots = contents.0.iter_mut().zip(sizes).filter(|(_, size)| size.is_some());
+        slots.zip(updates.0).for_each(|((content, _), new)| *content = new);
         Self::new(&contents.0)
     }
 
@@ -67,9 +67,9 @@ impl ContentsMemfd {
         if count == 0 {
             return Ok(Vec::new());
         }
-        let kept = self.sizes.len().checked_sub(count).ok_or(io::ErrorKind::UnexpectedEof)?;
-        let last = self.read()?.0.split_off(kept);
-        self.sizes.truncate(kept);
+        let remaining = self.sizes.len().checked_sub(count).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let last = self.read()?.0.split_off(remaining);
+        self.sizes.truncate(remaining);
         Ok(last)
     }
 
@@ -83,7 +83,7 @@ impl ContentsMemfd {
         &self.sizes
     }
 
-    /// Reads them; may be repeated.
+    /// Reads the contents; can be called repeatedly.
     ///
     /// # Errors
     /// The file is shorter than the sizes add up to.
@@ -119,7 +119,7 @@ impl MemoryFiles {
         Ok(Self(open(directory, flags, Mode::empty())?))
     }
 
-    /// Makes the files with their owners and permissions.
+    /// Creates the files with their owners and permissions.
     pub(super) fn create_files(&self, files: &[MemoryFile], contents: &Contents) -> io::Result<()> {
         if files.len() != contents.0.len() {
             return Err(io::Error::new(
@@ -129,11 +129,11 @@ impl MemoryFiles {
         }
         for (index, (file, content)) in files.iter().zip(&contents.0).enumerate() {
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-            let mut made = File::from(openat(&self.0, index.to_string().as_str(), flags, Mode::S_IRUSR)?);
-            made.write_all(content)?;
-            std::os::unix::fs::fchown(&made, Some(file.uid), Some(file.gid))?;
-            // After the owner: a change of that takes set-user-id bits away.
-            made.set_permissions(Permissions::from_mode(file.mode))?;
+            let mut created = File::from(openat(&self.0, index.to_string().as_str(), flags, Mode::S_IRUSR)?);
+            created.write_all(content)?;
+            std::os::unix::fs::fchown(&created, Some(file.uid), Some(file.gid))?;
+            // Set the mode after the owner, because chown clears set-user-ID bits.
+            created.set_permissions(Permissions::from_mode(file.mode))?;
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl MemoryFiles {
             let name = index.to_string();
             let opened = |access: OFlag| openat(&self.0, name.as_str(), access | OFlag::O_CLOEXEC, Mode::empty());
             let mut present = Vec::new();
-            // A program that runs can only be read.
+            // Open read-only first: a running executable cannot be opened for writing.
             File::from(opened(OFlag::O_RDONLY)?).read_to_end(&mut present)?;
             if present == *content {
                 continue;
@@ -168,19 +168,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contents_travel_and_are_never_shown() {
+    fn secret_contents_round_trip_through_memfd_and_are_hidden_from_debug() {
         let contents = [b"hunter2".to_vec(), Vec::new(), vec![0, 255]];
-        let handed = ContentsMemfd::new(&contents).unwrap();
-        let far = ContentsMemfd::from_received(handed.file.try_clone().unwrap(), handed.sizes().to_vec());
-        assert_eq!(far.read().unwrap().0, contents);
-        assert_eq!(far.read().unwrap().0, contents, "for the next life, too");
-        assert!(!format!("{:?}{far:?}", far.read().unwrap()).contains("hunter2"));
-        let too_long = ContentsMemfd::from_received(handed.file.try_clone().unwrap(), vec![u64::MAX]);
+        let sent = ContentsMemfd::new(&contents).unwrap();
+        let received = ContentsMemfd::from_received(sent.file.try_clone().unwrap(), sent.sizes().to_vec());
+        assert_eq!(received.read().unwrap().0, contents);
+        assert_eq!(received.read().unwrap().0, contents, "for the next life, too");
+        assert!(!format!("{:?}{received:?}", received.read().unwrap()).contains("hunter2"));
+        let too_long = ContentsMemfd::from_received(sent.file.try_clone().unwrap(), vec![u64::MAX]);
         assert!(too_long.read().is_err());
     }
 
     #[test]
-    fn only_what_differs_is_written() {
+    fn secret_file_update_rewrites_only_changed_files() {
         let directory = tempfile::tempdir().unwrap();
         let files = MemoryFiles::open(directory.path()).unwrap();
         let (uid, gid) = (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw());

@@ -34,9 +34,9 @@ pub(super) fn validate_kernel_config(config: &KernelConfig) -> Result<()> {
 }
 
 fn check_sysctl(config: &KernelConfig, name: &str) -> Result<()> {
-    let own = |namespace: &Namespace| *namespace != Namespace::Host;
+    let is_isolated = |namespace: &Namespace| *namespace != Namespace::Host;
     let Namespaces { ipc, network, uts, .. } = &config.namespaces;
-    validate_sysctl_namespace(name, [own(ipc), own(network), own(uts)])
+    validate_sysctl_namespace(name, [is_isolated(ipc), is_isolated(network), is_isolated(uts)])
 }
 
 /// Only parameters that belong to one of the container's own namespaces may be set: those of `ipc`, `network` and `uts`.
@@ -68,8 +68,8 @@ pub(crate) fn validate_sysctl_namespace(name: &str, [ipc, network, uts]: [bool; 
     )))
 }
 
-fn namespace_entry(kind: &str, wanted: &Namespace) -> Option<Value> {
-    match wanted {
+fn namespace_entry(kind: &str, namespace: &Namespace) -> Option<Value> {
+    match namespace {
         Namespace::Host => None,
         Namespace::Private => Some(json!({ "type": kind })),
         Namespace::Path(path) => Some(json!({ "type": kind, "path": path })),
@@ -93,7 +93,7 @@ pub(super) fn write_config_json(config: &KernelConfig, bundle: &Path, cgroup: Op
 
 pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
     let names = &config.namespaces;
-    // The cgroup namespace is entered by ourselves, once the process is in its cgroups.
+    // skep enters the cgroup namespace itself, once the process is in its cgroups.
     let namespaces: Vec<Value> = [
         namespace_entry("network", &names.network),
         namespace_entry("pid", &names.pid),
@@ -115,11 +115,12 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
     devices.extend(config.device_nodes.iter().map(device_node_entry));
     if config.privileged {
         let nodes = config.device_nodes.iter().map(|node| node.target.as_str());
-        let given: Vec<&str> = config.devices.iter().map(|device| device.target.as_str()).chain(nodes).collect();
+        let explicit_targets: Vec<&str> =
+            config.devices.iter().map(|device| device.target.as_str()).chain(nodes).collect();
         let mut all = Vec::new();
         collect_host_devices(Path::new("/dev"), &mut all);
-        all.retain(|device| !given.contains(&device.target.as_str()));
-        // One that vanished meanwhile is not there.
+        all.retain(|device| !explicit_targets.contains(&device.target.as_str()));
+        // Skip a device that has disappeared in the meantime.
         devices.extend(all.iter().filter_map(|device| device_entry(device).ok()));
     }
     let mut specification = json!({
@@ -130,7 +131,7 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
             "terminal": false,
             "user": { "uid": 0, "gid": 0 },
             "args": [config.process.args.first()],
-            // HOME spares libcontainer a look into the image's /etc/passwd.
+            // Setting `HOME` keeps libcontainer from reading the image's /etc/passwd.
             "env": ["HOME=/", "PATH=/bin"],
             "cwd": "/",
         },
@@ -167,9 +168,9 @@ fn hook_stage_key(stage: HookStage) -> &'static str {
 }
 
 /// Expands the requested devices: as in Docker, a directory stands for all device nodes below it.
-pub(crate) fn expand_devices(wanted: &[Device]) -> Result<Vec<Device>> {
-    let mut single = Vec::with_capacity(wanted.len());
-    for device in wanted {
+pub(crate) fn expand_devices(devices: &[Device]) -> Result<Vec<Device>> {
+    let mut single = Vec::with_capacity(devices.len());
+    for device in devices {
         if !device.source.is_dir() {
             single.push(device.clone());
             continue;
@@ -180,8 +181,8 @@ pub(crate) fn expand_devices(wanted: &[Device]) -> Result<Vec<Device>> {
             return Err(KernelError::Config(format!("no device nodes found in {}", device.source.display())));
         }
         single.extend(found.into_iter().map(|Device { source, .. }| {
-            let below = source.strip_prefix(&device.source).unwrap_or(&source);
-            let target = Path::new(&device.target).join(below).display().to_string();
+            let relative = source.strip_prefix(&device.source).unwrap_or(&source);
+            let target = Path::new(&device.target).join(relative).display().to_string();
             Device { source, target, permissions: device.permissions.clone() }
         }));
     }

@@ -21,11 +21,11 @@ const MESSAGE_LEN_MAX: usize = 16 << 10;
 /// One message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The process that will run the program, as the parent sees it.
+    /// The PID of the process that will exec the command, as the parent sees it.
     Pid(i32),
     /// Comes with the master of the pseudo-terminal.
     Terminal,
-    /// For the user to read; the program runs nevertheless.
+    /// A warning for the user; the command still runs.
     Warning(String),
     /// The program will not run.
     Failed(ProcessError),
@@ -33,16 +33,16 @@ pub(crate) enum Message {
     Reached(Step),
 }
 
-/// Where a process of a bundle's container waits for its caller.
+/// A point at which the process of an OCI bundle's container waits for its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Step {
     /// In a new user namespace, before its ID maps are written.
     Users,
-    /// Its mounts are there, its root is not changed yet.
+    /// The mounts are set up, but the root has not been changed yet.
     Mounted,
     /// Its seccomp filter is loaded. The value is the notification descriptor in that process.
     Filtered(RawFd),
-    /// Only its program is still to be run.
+    /// Only the exec remains.
     Ready,
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn send_with_fd(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<Borr
 /// Reports the step reached and waits for permission to continue. An error means that the parent is gone and the
 /// process must not continue.
 ///
-/// By read(2) and write(2), which no system call filter forbids.
+/// Uses only read(2) and write(2), which no seccomp filter forbids.
 pub(crate) fn report_step_and_wait(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
     nix::unistd::write(channel, &serde_json::to_vec(&Message::Reached(step))?)?;
     wait_for_byte(channel)
@@ -156,7 +156,7 @@ mod tests {
     use crate::kernel::ProcessErrorKind;
 
     #[test]
-    fn who_asks_waits_for_the_answer_and_learns_that_none_will_come() {
+    fn status_channel_step_waits_for_resume_and_fails_if_parent_closes() {
         let (parent, child) = create_status_channel().unwrap();
         resume_child(&parent).unwrap();
         report_step_and_wait(child.as_fd(), Step::Mounted).unwrap();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_and_descriptors_arrive_until_the_end() {
+    fn status_channel_delivers_messages_and_fds_until_eof() {
         let (parent, child) = create_status_channel().unwrap();
         let file = tempfile::tempfile().unwrap();
         send_message(child.as_fd(), &Message::Pid(7), None);

@@ -42,16 +42,16 @@ impl OwnIds {
 
     /// Maps a host UID and GID to the container's.
     pub(crate) fn container_ids_of(&self, (user, group): (u32, u32)) -> (u32, u32) {
-        let seen = |id: u32, first: u32| id.checked_sub(first).filter(|id| *id < self.count).unwrap_or(OVERFLOW_ID);
-        (seen(user, self.user), seen(group, self.group))
+        let map_id = |id: u32, first: u32| id.checked_sub(first).filter(|id| *id < self.count).unwrap_or(OVERFLOW_ID);
+        (map_id(user, self.user), map_id(group, self.group))
     }
 
-    /// A network namespace that belongs to a user namespace with these ids: to `users`, or to a new one.
+    /// Creates a network namespace owned by a user namespace with these IDs: `users`, or a new one.
     ///
     /// # Errors
     /// The kernel's namespace limit is reached.
     pub(crate) fn create_network_namespace(&self, users: Option<BorrowedFd<'_>>) -> io::Result<OwnedFd> {
-        let made = match users {
+        let created = match users {
             Some(users) => create_namespace_in_child("net", None, || {
                 setns(users, CloneFlags::CLONE_NEWUSER)?;
                 unshare(CloneFlags::CLONE_NEWNET)
@@ -64,7 +64,7 @@ impl OwnIds {
                 })
             }
         };
-        made.map_err(|error| match error.kind() {
+        created.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => {
                 io::Error::other("cannot create a user namespace: check the limit in `sysctl user.max_user_namespaces`")
             }
@@ -78,8 +78,8 @@ impl OwnIds {
         setfsgid(Gid::from_raw(self.group));
         setfsuid(Uid::from_raw(self.user));
         // Changing the fsuid from root dropped the file capabilities.
-        let held = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
-        let done = held.map(|()| work()).map_err(io::Error::other);
+        let raised = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
+        let done = raised.map(|()| work()).map_err(io::Error::other);
         setfsuid(Uid::from_raw(0));
         setfsgid(Gid::from_raw(0));
         done
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_root_inside_is_another_outside_and_strangers_are_nobody() {
+    fn userns_ids_map_by_offset_and_unmapped_ids_become_overflow_id() {
         let ids = OwnIds { user: 100_000, group: 200_000, count: 65_536 };
         assert_eq!(ids.host_ids_of((0, 5)), Some((100_000, 200_005)));
         assert_eq!([ids.host_ids_of((65_536, 0)), ids.host_ids_of((0, 65_536))], [None, None]);

@@ -112,7 +112,7 @@ fn unknown_user_error(message: String) -> ProcessError {
     ProcessError { kind: ProcessErrorKind::UnknownUser, message }
 }
 
-/// A user or group as it was asked for.
+/// A user or group as specified in the configuration.
 enum IdOrName<'a> {
     /// An id: never looked up by name, whatever the image calls its users.
     Id(u32),
@@ -133,8 +133,8 @@ impl<'a> IdOrName<'a> {
 
     fn matches_name_or_id(&self, name: &str, number: u32) -> bool {
         match self {
-            Self::Id(wanted) => *wanted == number,
-            Self::Name(wanted) => *wanted == name,
+            Self::Id(expected) => *expected == number,
+            Self::Name(expected) => *expected == name,
         }
     }
 }
@@ -144,9 +144,9 @@ fn resolve_from_files(user: &User, passwd: &str, group: &str) -> Result<Identity
         Some((name, group_name)) => (name, group_name),
         None => (user.spec.as_str(), ""),
     };
-    let wanted = IdOrName::parse(if name.is_empty() { "0" } else { name })?;
-    let entry = passwd_entries(passwd).find(|entry| wanted.matches_name_or_id(entry.name, entry.uid));
-    let (uid, mut gid, home) = match (&entry, wanted) {
+    let requested = IdOrName::parse(if name.is_empty() { "0" } else { name })?;
+    let entry = passwd_entries(passwd).find(|entry| requested.matches_name_or_id(entry.name, entry.uid));
+    let (uid, mut gid, home) = match (&entry, requested) {
         (Some(entry), _) => (entry.uid, entry.gid, entry.home),
         (None, IdOrName::Id(uid)) => (uid, 0, ""),
         (None, IdOrName::Name(name)) => {
@@ -193,9 +193,11 @@ mod tests {
     const GROUP: &str = "root:x:0:\nwww:x:102:\nlog:x:4:syslog,web\nwheel:x:10:root,web\n\
         2000:x:0:\n3000:x:0:\nseven:x:4242:1000\n";
 
-    fn find(spec: &str, more: &[&str]) -> Result<Identity, String> {
-        let user =
-            User { spec: spec.to_owned(), additional_groups: more.iter().map(|name| (*name).to_owned()).collect() };
+    fn find(spec: &str, extra_groups: &[&str]) -> Result<Identity, String> {
+        let user = User {
+            spec: spec.to_owned(),
+            additional_groups: extra_groups.iter().map(|name| (*name).to_owned()).collect(),
+        };
         resolve_from_files(&user, PASSWD, GROUP).map_err(|error| error.message)
     }
 
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn users_are_found_as_docker_finds_them() {
+    fn container_user_and_groups_resolve_like_docker() {
         assert_eq!(find("", &[]), Ok(identity(0, 0, &[0, 10], "/root")));
         assert_eq!(find("web", &[]), Ok(identity(101, 102, &[4, 10, 102], "/srv/web")));
         assert_eq!(find("101", &[]), Ok(identity(101, 102, &[4, 10, 102], "/srv/web")));
@@ -215,26 +217,26 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_never_a_name() {
+    fn numeric_user_or_group_is_never_looked_up_by_name() {
         assert_eq!(find("1000", &[]), Ok(identity(1000, 0, &[0], "/")));
         assert_eq!(find("+1000", &[]), Ok(identity(1000, 0, &[0], "/")));
         assert_eq!(find("01000", &[]), Ok(identity(1000, 0, &[0], "/")));
         assert_eq!(find("1000:2000", &["3000"]), Ok(identity(1000, 2000, &[2000, 3000], "/")));
         assert_eq!(find("web:2000", &[]), Ok(identity(101, 2000, &[2000], "/srv/web")));
         assert_eq!(find("0", &["2000"]), Ok(identity(0, 0, &[0, 10, 2000], "/root")));
-        // The other way round: the table gives home and groups to the id it names.
+        // Conversely, the entry that has this UID still supplies the home directory and groups.
         assert_eq!(find("7", &[]), Ok(identity(7, 8, &[8, 4242], "/seven")));
     }
 
     #[test]
-    fn what_was_cut_off_is_no_line() {
+    fn truncated_last_passwd_line_is_dropped() {
         assert_eq!(drop_truncated_line("web:x:10:10:::\nroot:x:0:1", true), "web:x:10:10:::\n");
         assert_eq!(drop_truncated_line("web:x:10:10:::\nroot:x:0:1", false), "web:x:10:10:::\nroot:x:0:1");
         assert_eq!(drop_truncated_line("endless", true), "");
     }
 
     #[test]
-    fn unknown_and_wrapping_users_are_refused() {
+    fn unknown_users_and_groups_and_out_of_range_ids_are_rejected() {
         let error = find("nobody-here", &[]).unwrap_err();
         assert_eq!(error, "unable to find user nobody-here: no matching entries in passwd file");
         assert!(find("web:nogroup", &[]).unwrap_err().contains("unable to find group nogroup"));

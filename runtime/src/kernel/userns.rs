@@ -58,14 +58,14 @@ pub(super) struct CreatedContainer {
 impl PendingStart {
     /// Releases the start barrier, which the process has reached or is about to reach.
     pub(super) fn release_and_run_hooks(&self, pid: i32) -> Result<()> {
-        let said = start_barrier::release_barrier(&self.gate)
+        let start_failure = start_barrier::release_barrier(&self.gate)
             .map_err(|source| KernelError::System { call: "read (status of the container's first process)", source })?;
-        if let Some(failure) = said {
+        if let Some(failure) = start_failure {
             return Err(KernelError::Process(failure));
         }
-        let surroundings = HookEnvironment { directory: Some(self.bundle.directory.clone()), ..Default::default() };
+        let hook_env = HookEnvironment { directory: Some(self.bundle.directory.clone()), ..Default::default() };
         let state = self.bundle.hook_state("running", pid);
-        Ok(hooks::run_hooks("poststart", self.bundle.hooks.poststart().as_ref(), &state, &surroundings)?)
+        Ok(hooks::run_hooks("poststart", self.bundle.hooks.poststart().as_ref(), &state, &hook_env)?)
     }
 }
 
@@ -82,22 +82,22 @@ pub(super) fn create_userns_container(
         Paths::find(&config.cgroup)?.delegate_to(ids.user, ids.group)?;
     }
     let users = owning_user_namespace(&config.namespaces.network)?;
-    let mut furniture = MountBuilder { config, ids, users, mounts: Vec::new(), copies: Vec::new() };
-    furniture.mount_root()?;
-    furniture.add_default_mounts()?;
-    let mut wanted: Vec<&Mount> = config.mounts.iter().collect();
-    wanted.sort_by_key(|mount| mounts::path_depth(&mount.target));
-    wanted.into_iter().try_for_each(|mount| furniture.add_user_mount(mount, warnings))?;
-    furniture.add_host_files_and_devices()?;
-    let memory_files = furniture.add_memory_files()?;
-    // Hooks may look there.
+    let mut builder = MountBuilder { config, ids, users, mounts: Vec::new(), copies: Vec::new() };
+    builder.mount_root()?;
+    builder.add_default_mounts()?;
+    let mut user_mounts: Vec<&Mount> = config.mounts.iter().collect();
+    user_mounts.sort_by_key(|mount| mounts::path_depth(&mount.target));
+    user_mounts.into_iter().try_for_each(|mount| builder.add_user_mount(mount, warnings))?;
+    builder.add_host_files_and_devices()?;
+    let memory_files = builder.add_memory_files()?;
+    // Hooks may read config.json.
     spec::write_config_json(config, directory, None)?;
     let gate = config.state_dir.join(&config.id);
     fs::create_dir_all(&gate).map_err(|source| file_error("create", &gate, source))?;
     let shut =
         StartBarrier::create(&gate).map_err(|source| file_error("create the start barrier in", &gate, source))?;
-    let bundle = furniture.build_bundle(plan, directory)?;
-    let provided = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(furniture.copies) };
+    let bundle = builder.build_bundle(plan, directory)?;
+    let provided = LaunchInputs { streams: Some(prepare_stdio(stdio, ids)?), copies: Some(builder.copies) };
     let launched = in_rootfs_parent(&config.rootfs.merged, || launch_container(&bundle, shut, provided))??;
     Ok(CreatedContainer { waiting: PendingStart { bundle, gate }, launched, memory_files })
 }
@@ -105,9 +105,10 @@ pub(super) fn create_userns_container(
 /// Runs `work` in the parent directory of the rootfs. The container's root user finds the rootfs from there: the
 /// absolute path crosses directories that only the host's root can enter.
 fn in_rootfs_parent<T>(merged: &Path, work: impl FnOnce() -> T) -> Result<T> {
-    let place = merged.parent().unwrap_or(Path::new("/"));
-    fs::set_permissions(place, Permissions::from_mode(0o711)).map_err(|source| file_error("open", place, source))?;
-    env::set_current_dir(place).map_err(|source| file_error("enter", place, source))?;
+    let parent_dir = merged.parent().unwrap_or(Path::new("/"));
+    fs::set_permissions(parent_dir, Permissions::from_mode(0o711))
+        .map_err(|source| file_error("open", parent_dir, source))?;
+    env::set_current_dir(parent_dir).map_err(|source| file_error("enter", parent_dir, source))?;
     let done = work();
     env::set_current_dir("/").map_err(|source| file_error("enter", Path::new("/"), source))?;
     Ok(done)
@@ -202,9 +203,9 @@ impl MountBuilder<'_> {
             Shm::Private(size) => Some(format!("{PSEUDO_FS_OPTIONS},mode=1777,size={size}")),
             Shm::Path(_) | Shm::Missing => None,
         };
-        // Of a namespace that is the host's, it gets neither message queues nor cgroups.
+        // The container gets no mqueue or cgroup mount if it shares the corresponding namespace with the host.
         let queues = (config.namespaces.ipc != Namespace::Host).then_some(PSEUDO_FS_OPTIONS);
-        let usual = [
+        let defaults = [
             ("proc", "/proc", Some(PSEUDO_FS_OPTIONS)),
             ("tmpfs", "/dev", Some("nosuid,strictatime,mode=755,size=65536k")),
             ("devpts", "/dev/pts", Some("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5")),
@@ -212,7 +213,7 @@ impl MountBuilder<'_> {
             ("mqueue", "/dev/mqueue", queues),
             ("sysfs", "/sys", Some(sys.as_str())),
         ];
-        for (kind, target, options) in usual {
+        for (kind, target, options) in defaults {
             if let Some(options) = options.filter(|_| is_free(target)) {
                 self.add_new_file_system(
                     MountSourceKind::FileSystem { kind: kind.to_owned(), source: kind.to_owned() },
@@ -238,26 +239,26 @@ impl MountBuilder<'_> {
         }
     }
 
-    fn add_new_file_system(&mut self, what: MountSourceKind, target: &str, options: &str) {
+    fn add_new_file_system(&mut self, source_kind: MountSourceKind, target: &str, options: &str) {
         let options: Vec<String> = options.split(',').map(str::to_owned).collect();
-        self.mounts.push(bundle::Mount { target: target.to_owned(), what, options: Options::parse(&options) });
+        self.mounts.push(bundle::Mount { target: target.to_owned(), source_kind, options: Options::parse(&options) });
         self.copies.push(None);
     }
 
     fn add_cloned_mount(&mut self, target: &str, source: &Path, copy: OwnedFd, propagation: Propagation) {
         let mut options = Options::parse(&["bind".to_owned()]);
         options.propagation.push(mounts::propagation_flags(propagation));
-        let what = MountSourceKind::Bind { source: source.to_owned(), ids: None };
-        self.mounts.push(bundle::Mount { target: target.to_owned(), what, options });
+        let source_kind = MountSourceKind::Bind { source: source.to_owned(), ids: None };
+        self.mounts.push(bundle::Mount { target: target.to_owned(), source_kind, options });
         self.copies.push(Some(copy));
     }
 
     /// Adds a mount requested by the user.
-    fn add_user_mount(&mut self, wanted: &Mount, warnings: &mut Vec<String>) -> Result<()> {
-        let target = wanted.target.as_str();
-        match &wanted.kind {
+    fn add_user_mount(&mut self, user_mount: &Mount, warnings: &mut Vec<String>) -> Result<()> {
+        let target = user_mount.target.as_str();
+        match &user_mount.kind {
             MountKind::Tmpfs { options } => {
-                let read_only = if wanted.read_only { ",ro" } else { "" };
+                let read_only = if user_mount.read_only { ",ro" } else { "" };
                 let options = format!("mode=1777,{PSEUDO_FS_OPTIONS},{options}{read_only}");
                 self.add_new_file_system(
                     MountSourceKind::FileSystem { kind: "tmpfs".to_owned(), source: "tmpfs".to_owned() },
@@ -275,7 +276,7 @@ impl MountBuilder<'_> {
                 nosuid,
                 nodev,
                 noexec,
-                own_ids,
+                own_ids: idmapped,
                 ..
             } => {
                 if matches!(propagation, Propagation::Shared | Propagation::Rshared) {
@@ -283,16 +284,16 @@ impl MountBuilder<'_> {
                 }
                 let (opened, _) = open_bind_source(source, subpath)?;
                 let copy = clone_mount(source, &opened, *recursive)?;
-                if *own_ids {
+                if *idmapped {
                     self.apply_idmap(source, &copy)?;
                 }
                 let flags = [
-                    (wanted.read_only, libc::MOUNT_ATTR_RDONLY),
+                    (user_mount.read_only, libc::MOUNT_ATTR_RDONLY),
                     (*nosuid, libc::MOUNT_ATTR_NOSUID),
                     (*nodev, libc::MOUNT_ATTR_NODEV),
                     (*noexec, libc::MOUNT_ATTR_NOEXEC),
                 ];
-                let flags = flags.into_iter().filter(|(asked, _)| *asked).fold(0, |flags, (_, flag)| flags | flag);
+                let flags = flags.into_iter().filter(|(enabled, _)| *enabled).fold(0, |flags, (_, flag)| flags | flag);
                 set_mount_attributes(source, &copy, flags, *recursive && !writable_below)?;
                 self.add_cloned_mount(target, source, copy, *propagation);
             }
@@ -302,15 +303,15 @@ impl MountBuilder<'_> {
 
     fn add_image_mount(&mut self, target: &str, layers: &Layers, subpath: &str) -> Result<()> {
         let _covered = self.idmap_directories(resolve_layer_paths(&layers.base, &layers.names)?)?;
-        let shown = mounts::mount_image(&self.config.rootfs, layers)?;
-        let (opened, _) = open_bind_source(shown.path(), subpath)?;
-        let copy = clone_mount(shown.path(), &opened, false)?;
-        set_mount_attributes(shown.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
-        self.add_cloned_mount(target, shown.path(), copy, Propagation::default());
+        let mounted = mounts::mount_image(&self.config.rootfs, layers)?;
+        let (opened, _) = open_bind_source(mounted.path(), subpath)?;
+        let copy = clone_mount(mounted.path(), &opened, false)?;
+        set_mount_attributes(mounted.path(), &copy, libc::MOUNT_ATTR_RDONLY, false)?;
+        self.add_cloned_mount(target, mounted.path(), copy, Propagation::default());
         Ok(())
     }
 
-    /// Files and devices of the host's.
+    /// Adds the files and devices that come from the host.
     fn add_host_files_and_devices(&mut self) -> Result<()> {
         let config = self.config;
         for file in &config.files {
@@ -334,16 +335,16 @@ impl MountBuilder<'_> {
         if config.memory_files.is_empty() {
             return Ok(None);
         }
-        let own = |file: &MemoryFile| match self.ids.host_ids_of((file.uid, file.gid)) {
+        let with_host_ids = |file: &MemoryFile| match self.ids.host_ids_of((file.uid, file.gid)) {
             Some((uid, gid)) => Ok(MemoryFile { uid, gid, ..file.clone() }),
             None => Err(KernelError::Config(format!(
                 "the owner of {} ({}:{}) is outside the container's ID range",
                 file.target, file.uid, file.gid
             ))),
         };
-        let files = config.memory_files.iter().map(own).collect::<Result<Vec<_>>>()?;
+        let files = config.memory_files.iter().map(with_host_ids).collect::<Result<Vec<_>>>()?;
         let directory = mounts::temporary_mount_point(&config.rootfs);
-        let made = mounts::mount_memory_files(&directory, &files, config)?;
+        let mounted = mounts::mount_memory_files(&directory, &files, config)?;
         for (index, file) in files.iter().enumerate() {
             let source = directory.join(index.to_string());
             let (opened, _) = open_bind_source(&source, "")?;
@@ -352,7 +353,7 @@ impl MountBuilder<'_> {
             self.add_cloned_mount(&file.target, &source, copy, Propagation::default());
         }
         umount2(&directory, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &directory, error.into()))?;
-        Ok(Some(made))
+        Ok(Some(mounted))
     }
 
     fn build_bundle(&mut self, plan: Plan, directory: &Path) -> Result<Bundle> {
@@ -360,9 +361,9 @@ impl MountBuilder<'_> {
         let mut specification = spec::build_oci_spec(config)?;
         let hooks: Option<Hooks> = serde_json::from_value(specification["hooks"].take())
             .map_err(|error| KernelError::Config(format!("hooks: {error}")))?;
-        // From where `launch` is called.
+        // Relative to the working directory in which `launch` is called.
         let rootfs = config.rootfs.merged.file_name().map(PathBuf::from).unwrap_or_default();
-        let has_own_names = config.namespaces.uts == Namespace::Private;
+        let has_private_uts = config.namespaces.uts == Namespace::Private;
         Ok(Bundle {
             id: config.id.clone(),
             version: "1.0.2".to_owned(),
@@ -376,8 +377,8 @@ impl MountBuilder<'_> {
             links: Default::default(),
             users: None,
             time_offsets: String::new(),
-            hostname: config.hostname.clone().filter(|_| has_own_names),
-            domainname: config.domainname.clone().filter(|_| has_own_names),
+            hostname: config.hostname.clone().filter(|_| has_private_uts),
+            domainname: config.domainname.clone().filter(|_| has_private_uts),
             mounts: std::mem::take(&mut self.mounts),
             mount_label: Some(config.rootfs.label.clone()).filter(|label| !label.is_empty()),
             devices: config.device_nodes.iter().map(to_bundle_node).collect(),
@@ -396,18 +397,18 @@ impl MountBuilder<'_> {
 
     fn bundle_namespaces(&self) -> Vec<bundle::Namespace> {
         let names = &self.config.namespaces;
-        let (own, users) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
+        let (private, users) = (Namespace::Private, Namespace::Path(descriptor_path(&self.users).into()));
         let all = [
             ("network", CloneFlags::CLONE_NEWNET, &names.network),
             ("pid", CloneFlags::CLONE_NEWPID, &names.pid),
             ("ipc", CloneFlags::CLONE_NEWIPC, &names.ipc),
             ("uts", CloneFlags::CLONE_NEWUTS, &names.uts),
             ("cgroup", CloneFlags::CLONE_NEWCGROUP, &names.cgroup),
-            ("mount", CloneFlags::CLONE_NEWNS, &own),
+            ("mount", CloneFlags::CLONE_NEWNS, &private),
             ("user", CloneFlags::CLONE_NEWUSER, &users),
         ];
-        let namespace = |(name, kind, wanted): (&str, CloneFlags, &Namespace)| {
-            let path = match wanted {
+        let namespace = |(name, kind, mode): (&str, CloneFlags, &Namespace)| {
+            let path = match mode {
                 Namespace::Host => return None,
                 Namespace::Private => None,
                 Namespace::Path(path) => Some(path.clone()),
@@ -420,11 +421,11 @@ impl MountBuilder<'_> {
 
 /// Resolves layer names, which may be symbolic links, to paths.
 fn resolve_layer_paths(base: &Path, names: &[String]) -> Result<Vec<PathBuf>> {
-    let place = |name: &String| {
+    let resolve = |name: &String| {
         let path = base.join(name);
         fs::canonicalize(&path).map_err(|source| file_error("find", &path, source))
     };
-    names.iter().map(place).collect()
+    names.iter().map(resolve).collect()
 }
 
 /// Clones the host's mount at an opened path.
@@ -433,23 +434,23 @@ fn clone_mount(path: &Path, opened: &OwnedFd, recursive: bool) -> Result<OwnedFd
     copy().map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
 }
 
-/// Sets `MOUNT_ATTR_…`, and with `below` on all that is mounted below, too.
-fn set_mount_attributes(path: &Path, copy: &OwnedFd, flags: u64, below: bool) -> Result<()> {
+/// Sets `MOUNT_ATTR_…` flags; with `recursive`, also on all submounts.
+fn set_mount_attributes(path: &Path, copy: &OwnedFd, flags: u64, recursive: bool) -> Result<()> {
     if flags == 0 {
         return Ok(());
     }
-    mount_api::set_attributes(copy.as_fd(), below, (flags, 0), None)
+    mount_api::set_attributes(copy.as_fd(), recursive, (flags, 0), None)
         .map_err(|source| KernelError::MountSource { path: path.to_owned(), source })
 }
 
-fn to_bundle_node(wanted: &DeviceNode) -> Node {
+fn to_bundle_node(node: &DeviceNode) -> Node {
     Node {
-        path: wanted.target.clone(),
-        kind: if wanted.kind == 'b' { SFlag::S_IFBLK } else { SFlag::S_IFCHR },
-        major: wanted.major.into(),
-        minor: wanted.minor.into(),
-        mode: wanted.mode,
-        uid: wanted.uid.unwrap_or(0),
-        gid: wanted.gid.unwrap_or(0),
+        path: node.target.clone(),
+        kind: if node.kind == 'b' { SFlag::S_IFBLK } else { SFlag::S_IFCHR },
+        major: node.major.into(),
+        minor: node.minor.into(),
+        mode: node.mode,
+        uid: node.uid.unwrap_or(0),
+        gid: node.gid.unwrap_or(0),
     }
 }

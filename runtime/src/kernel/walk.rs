@@ -33,7 +33,7 @@ impl Root {
         Self { fd, ids: None }
     }
 
-    /// The same, for a process that does not see the files' owners as the container does.
+    /// Sets the ID map, for a process that does not see file owners as the container does.
     pub(crate) fn with_id_map(self, ids: Option<OwnIds>) -> Self {
         Self { ids, ..self }
     }
@@ -52,8 +52,8 @@ impl Root {
     pub(crate) fn real_path_in_root(&self, found: &OwnedFd) -> io::Result<PathBuf> {
         let root = std::fs::read_link(descriptor_path(&self.fd))?;
         let path = std::fs::read_link(descriptor_path(found))?;
-        let below = path.strip_prefix(root).map_err(|_| io::Error::other("it was moved out of the container"))?;
-        Ok(Path::new("/").join(below))
+        let relative = path.strip_prefix(root).map_err(|_| io::Error::other("it was moved out of the container"))?;
+        Ok(Path::new("/").join(relative))
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn links_and_dots_stay_inside() {
+    fn path_walk_keeps_symlinks_and_dot_dot_inside_container_root() {
         let (_directory, root, base) = fixture();
         let check = |path: &str, expected: &str| {
             let found = seen(&root, path, Links::Follow, Missing::Fail).unwrap();
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_found_is_known_by_its_own_path() {
+    fn real_path_in_container_root_has_symlinks_resolved() {
         let (_directory, root, _) = fixture();
         let path = |path: &str| {
             root.real_path_in_root(&root.resolve_path(path, Links::Follow, Missing::Fail).unwrap()).unwrap()
@@ -115,17 +115,17 @@ mod tests {
     }
 
     #[test]
-    fn missing_parts_are_made_behind_links() {
+    fn path_walk_creates_missing_components_through_symlinks() {
         let (_directory, root, base) = fixture();
-        let made = seen(&root, "/var/run/x/y", Links::Follow, Missing::MakeFile).unwrap();
-        assert_eq!(made, format!("{base}/run/x/y"));
-        assert!(fs::metadata(made).unwrap().is_file());
-        let made = seen(&root, "/n/e/w", Links::Follow, Missing::MakeDirectory).unwrap();
-        assert!(fs::metadata(made).unwrap().is_dir());
+        let created = seen(&root, "/var/run/x/y", Links::Follow, Missing::MakeFile).unwrap();
+        assert_eq!(created, format!("{base}/run/x/y"));
+        assert!(fs::metadata(created).unwrap().is_file());
+        let created = seen(&root, "/n/e/w", Links::Follow, Missing::MakeDirectory).unwrap();
+        assert!(fs::metadata(created).unwrap().is_dir());
     }
 
     #[test]
-    fn what_cannot_be_walked_is_an_error() {
+    fn path_walk_fails_with_eloop_enotdir_or_enoent() {
         let (_directory, root, _) = fixture();
         let kind = |path: &str, links| seen(&root, path, links, Missing::Fail).unwrap_err();
         assert_eq!(kind("/loop", Links::Follow).raw_os_error(), Some(libc::ELOOP));

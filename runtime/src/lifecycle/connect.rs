@@ -24,10 +24,10 @@ impl Runtime {
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
             self.restore_legacy_links(record, &mut endpoint)?;
             let network = self.endpoint_network_id(&endpoint);
-            if let Some(known) = endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network) {
+            if let Some(existing) = endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network) {
                 // As in Docker, the settings of a container that does not run are replaced.
                 if self.load_container_state(&record.id)?.is_some_and(|state| !state.status.is_active()) {
-                    *known = endpoint;
+                    *existing = endpoint;
                     return Ok(());
                 }
                 let network = endpoint.network_name.unwrap_or(endpoint.network);
@@ -43,9 +43,9 @@ impl Runtime {
     /// # Errors
     /// [`Error::NotConnected`], or the network cannot be left.
     pub fn disconnect_network(&self, name_or_id: &str, network: &str) -> Result<EndpointConfig> {
-        let asked =
+        let network_id =
             self.endpoint_network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });
-        let mut left = None;
+        let mut removed = None;
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
             let is_called = |endpoint: &EndpointConfig| {
                 let name = endpoint.network_name.as_deref().or(endpoint.local_name.as_deref());
@@ -56,16 +56,17 @@ impl Runtime {
             let is_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
             let by_name = || endpoints.iter().position(is_called).filter(|_| !is_id);
             let found = by_id.or_else(by_name).or_else(|| {
-                let is_meant = |endpoint| !asked.is_empty() && self.endpoint_network_id(endpoint).starts_with(&asked);
-                endpoints.iter().position(is_meant)
+                let matches_id =
+                    |endpoint| !network_id.is_empty() && self.endpoint_network_id(endpoint).starts_with(&network_id);
+                endpoints.iter().position(matches_id)
             });
             let missing = || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
-            self.save_legacy_links(&record.id, left.insert(endpoints.remove(found.ok_or_else(missing)?)))
+            self.save_legacy_links(&record.id, removed.insert(endpoints.remove(found.ok_or_else(missing)?)))
         })?;
-        Ok(left.unwrap_or_default())
+        Ok(removed.unwrap_or_default())
     }
 
-    /// Gives a container another address on the network with this id, if it is on that.
+    /// Changes a container's address on the network with this ID, if it is connected to that network.
     ///
     /// # Errors
     /// The address cannot be assigned. Nothing is changed then.
@@ -115,7 +116,7 @@ impl Runtime {
                 }
             };
             change(&record, &mut endpoints)?;
-            // One without any has none after its next start, either.
+            // A container disconnected from all networks also has none after its next start.
             record.config.network = if endpoints.is_empty() { NetworkMode::None } else { NetworkMode::Endpoints };
             record.config.endpoints = endpoints;
             if state.status.is_active() {
@@ -129,13 +130,17 @@ impl Runtime {
     fn apply_network_changes(&self, record: &ContainerRecord) -> Result<()> {
         let before = self.net().sandbox(&SandboxId::new(&record.id)?)?;
         let joined = self.rejoin_networks(record, before.as_ref().is_some_and(|it| !it.ports.is_empty()))?;
-        let legs = |sandbox: &Option<Sandbox>| sandbox.as_ref().map_or_else(Vec::new, |it| it.endpoints.clone());
-        let (old, new) = (legs(&before), legs(&joined.sandbox));
-        let but = |of: &[Endpoint], others: &[Endpoint]| -> Vec<Endpoint> {
-            of.iter().filter(|leg| others.iter().all(|other| other.network != leg.network)).cloned().collect()
+        let endpoints_of =
+            |sandbox: &Option<Sandbox>| sandbox.as_ref().map_or_else(Vec::new, |it| it.endpoints.clone());
+        let (old, new) = (endpoints_of(&before), endpoints_of(&joined.sandbox));
+        let difference = |list: &[Endpoint], others: &[Endpoint]| -> Vec<Endpoint> {
+            list.iter()
+                .filter(|endpoint| others.iter().all(|other| other.network != endpoint.network))
+                .cloned()
+                .collect()
         };
         for (action, sandbox, changed) in
-            [("connect", &joined.sandbox, but(&new, &old)), ("disconnect", &before, but(&old, &new))]
+            [("connect", &joined.sandbox, difference(&new, &old)), ("disconnect", &before, difference(&old, &new))]
         {
             if let Some(sandbox) = sandbox {
                 self.journal().record_endpoint_events(action, &Sandbox { endpoints: changed, ..sandbox.clone() });
@@ -146,14 +151,14 @@ impl Runtime {
         self.update_dns_server(record, &joined)
     }
 
-    /// Changes the lines of /etc/hosts that name the container itself; what the container has put there stays.
+    /// Updates the lines of /etc/hosts that name the container itself; lines that the container added are preserved.
     fn update_hosts_file(&self, record: &ContainerRecord, joined: &JoinedNetworks, old: &[Endpoint]) -> Result<()> {
-        let gone: Vec<_> = old.iter().flat_map(Endpoint::addresses).collect();
+        let old_addresses: Vec<_> = old.iter().flat_map(Endpoint::addresses).collect();
         let names = hosts::own_host_names(&self.container_hostname(record), record.config.domainname.as_deref());
-        let own: Vec<_> =
+        let entries: Vec<_> =
             joined.addresses(&record.config).into_iter().map(|address| (address, names.clone())).collect();
         shared_files::rewrite_text_in_place(&self.container_paths(&record.id).hosts(), |text| {
-            hosts::replace_own_entries(text, &gone, &own)
+            hosts::replace_own_entries(text, &old_addresses, &entries)
         })
     }
 
@@ -168,9 +173,9 @@ impl Runtime {
         launch.dns = Some(joined.dns_settings(self.net(), &record.config));
         launch.store(&paths)?;
         let ports: DnsPorts = match self.query_shim(&record.id, &Request::Names) {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(|_| Error::ShimLost(record.id.clone()))?,
+            Ok(response) => serde_json::from_slice(&response).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {
-                // One of an earlier release, say.
+                // For example, a shim of an earlier release rejects the request.
                 tracing::warn!(container.id = %record.id, reason, "the network's DNS names will only resolve after \
                          the container is restarted");
                 return Ok(());
@@ -180,8 +185,8 @@ impl Runtime {
         self.net().redirect_dns(&SandboxId::new(&record.id)?, ports)?;
         if !has_server {
             let path = paths.resolv_conf();
-            let given = launch.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
-            if shared_files::read_bounded_text(&path)? == Some(given) {
+            let generated = launch.resolv_conf.unwrap_or_else(|| self.build_resolv_conf(record, false));
+            if shared_files::read_bounded_text(&path)? == Some(generated) {
                 std::fs::write(&path, self.build_resolv_conf(record, true))
                     .map_err(Error::file_error("write", &path))?;
             }

@@ -1,8 +1,7 @@
-//! Fills an empty volume with what the image has at its mount point.
+//! Populates an empty volume with the image's files at its mount point.
 //!
-//! Called by `create`. The image's layers are mounted, read-only, in a mount namespace of a
-//! thread that ends with the work: a kill leaves nothing mounted. Paths of the image are walked
-//! inside the image; what is copied into the volume is [`copy_tree`]'s.
+//! Called by `create`. The image's layers are mounted read-only in the mount namespace of a temporary thread, so a kill leaves nothing
+//! mounted. Image paths are resolved inside the image; [`copy_tree`] decides what is copied into the volume.
 
 use std::fs;
 use std::io;
@@ -50,7 +49,7 @@ pub(crate) fn populate_volume_from_image(image: &Image, target: &str, data: &Pat
         selinux::relabel_recursively(&staged, &label).map_err(failed())?;
     }
     match fs::rename(&staged, data) {
-        // The user has mounted something on it, or put a link in its place.
+        // The user has mounted something on the data directory, or replaced it with a symlink.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTDIR)) => {
             files::remove_tree(&staged)?;
             into(data)
@@ -66,7 +65,7 @@ fn copy_owner_and_mode(source: &Path, target: &Path) -> io::Result<()> {
     fs::set_permissions(target, fs::Permissions::from_mode(status.mode() & 0o7777))
 }
 
-/// Fills a directory of a volume, `subpath`, if it is there and empty.
+/// Populates the directory `subpath` of a volume, if it exists and is empty.
 ///
 /// # Errors
 /// As [`populate_volume_from_image`].
@@ -75,7 +74,7 @@ pub(crate) fn populate_volume_subpath(image: &Image, target: &str, data: &Path, 
 }
 
 /// Fills a volume backed by its own mount (or `subpath` of it), if it exists and is empty. It is mounted temporarily
-/// below `place`, and only if the image has something to copy.
+/// below `work_dir`, and only if the image has something to copy.
 ///
 /// # Errors
 /// As [`populate_volume_from_image`], or it cannot be mounted.
@@ -84,11 +83,11 @@ pub(crate) fn populate_mounted_volume(
     target: &str,
     source: &VolumeMountSource,
     subpath: &str,
-    place: &Path,
+    work_dir: &Path,
 ) -> Result<()> {
-    let data = place.join("volume");
+    let data = work_dir.join("volume");
     fs::create_dir_all(&data).map_err(Error::file_error("create directory", &data))?;
-    let filled = copy_image_files_into_volume(image, target, place, &data, || {
+    let filled = copy_image_files_into_volume(image, target, work_dir, &data, || {
         source.mount(&data).map_err(|error| io::Error::other(DisplayChain(&error).to_string()))?;
         open_if_empty(&data, subpath)
     });
@@ -111,11 +110,11 @@ fn open_if_empty(data: &Path, subpath: &str) -> io::Result<Option<fs::File>> {
 }
 
 /// Copies into the directory that `open` returns, if any; `data` is the path for error messages. The image is mounted
-/// below `place`.
+/// below `work_dir`.
 fn copy_image_files_into_volume(
     image: &Image,
     target: &str,
-    place: &Path,
+    work_dir: &Path,
     data: &Path,
     open: impl FnOnce() -> io::Result<Option<fs::File>> + Send,
 ) -> Result<()> {
@@ -125,11 +124,11 @@ fn copy_image_files_into_volume(
     }
     let layers = Layers { base, names };
     let failed = Error::file_error("fill volume", data);
-    let mount_point = place.join(".image");
+    let mount_point = work_dir.join(".image");
     let work = || -> io::Result<()> {
         unshare_mounts()?;
-        let shown = layers.mount_read_only(&mount_point)?;
-        let root = Root::open(shown.path())?;
+        let mounted = layers.mount_read_only(&mount_point)?;
+        let root = Root::open(mounted.path())?;
         copy_image_directory(&root, target, open).map_err(|error| with_path_context(error, target))
     };
     let outcome = std::thread::scope(|scope| {

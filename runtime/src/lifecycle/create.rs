@@ -1,8 +1,7 @@
 //! `create`: validates a container's configuration and writes the container to disk.
 //!
-//! Order, so that a kill at any point leaves something the next command sweeps: directory and
-//! lock → name → new-volumes.json → volumes → state.json → config.json. A directory without
-//! config.json whose lock is free is half made.
+//! The order ensures that the next command can clean up after a kill at any point: directory and lock → name → new-volumes.json → volumes →
+//! state.json → config.json. An unlocked directory without config.json is an incomplete container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -34,14 +33,14 @@ const IMAGE_VOLUMES_MAX: usize = 256;
 /// A newly created container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Created {
-    /// 64 hexadecimal digits.
+    /// The container's ID: 64 hexadecimal digits.
     pub id: String,
-    /// Its name.
+    /// The container's name.
     pub name: String,
 }
 
 impl Runtime {
-    /// Makes a container from an image that is on this machine, ready to be started.
+    /// Creates a container from a local image, ready to be started.
     ///
     /// # Errors
     /// [`Error::Image`] when there is no such image (pull it first), [`Error::NameConflict`], and
@@ -79,7 +78,7 @@ impl Runtime {
         self.resolve_links(&mut config)?;
         let paths = self.container_paths(&id);
         let lock = create_and_lock_directory(&paths)?;
-        let made = self.reserve_or_generate_name(config.name.clone().as_deref(), &id).and_then(|name| {
+        let result = self.reserve_or_generate_name(config.name.clone().as_deref(), &id).and_then(|name| {
             let record = ContainerRecord {
                 version: config::VERSION,
                 id: id.clone(),
@@ -92,7 +91,7 @@ impl Runtime {
             };
             self.create_mounts_and_record(record, &image, starts).map(|()| name)
         });
-        match made {
+        match result {
             Ok(name) => {
                 tracing::info!(container.id = %id, container.name = %name, "created");
                 Ok(Created { id, name })
@@ -105,8 +104,8 @@ impl Runtime {
         }
     }
 
-    fn reserve_or_generate_name(&self, wanted: Option<&str>, id: &str) -> Result<String> {
-        if let Some(name) = wanted.filter(|name| !name.is_empty()) {
+    fn reserve_or_generate_name(&self, requested: Option<&str>, id: &str) -> Result<String> {
+        if let Some(name) = requested.filter(|name| !name.is_empty()) {
             let name = name.strip_prefix('/').unwrap_or(name);
             return self.reserve_name(name, id).map(|()| name.to_owned());
         }
@@ -123,11 +122,11 @@ impl Runtime {
     fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, starts: bool) -> Result<()> {
         let mut points = self.requested_mounts(&record.config)?;
         add_image_volumes(&image.config, &mut points)?;
-        // Until the record is there: from then on the images are in use.
+        // Hold the leases until the record is written; from then on it marks the images as in use.
         let _images = points.iter_mut().map(|point| self.lease_mounted_image(point)).collect::<Result<Vec<_>>>()?;
-        // Before the lock that all volumes have in common: a server may take its time.
+        // Do this before taking the global volume lock: a remote server may be slow.
         points.iter().try_for_each(|point| self.populate_volume_with_own_mount(point, image, &record.id))?;
-        // Held until the record is there: from then on the volumes are in use.
+        // Hold the lock until the record is written; from then on it marks the volumes as in use.
         let _volumes = match points.iter().any(|point| matches!(point.kind, MountType::Volume { .. })) {
             true => Some(self.volumes().lock()?),
             false => None,
@@ -166,12 +165,12 @@ impl Runtime {
                 bytes,
             )?;
         }
-        // Held until the record is there: from then on its ids are in use.
+        // Hold the lock until the record is written; from then on it marks the ID range as in use.
         let _ids = self.allocate_id_range(&mut record)?;
         let (of_state, of_record) = match record.config.auto_remove || starts {
-            // After a power cut it only has to be known as one that is removed, or was being started.
+            // After a power cut, recovery only needs to know that the container is auto-removed or was being started.
             true => (Durability::Volatile, Durability::Whole),
-            // The state is in the directory that the record makes durable.
+            // Storing the record durably syncs the directory that also holds the state.
             false => (Durability::Whole, Durability::Durable),
         };
         let state = ContainerState { version: config::VERSION, ..ContainerState::default() };
@@ -195,13 +194,13 @@ impl Runtime {
             let anonymous = matches!(kind, MountType::Volume { name, .. } if name.is_empty());
             points.push(MountPoint { kind: kind.clone(), target, read_only: *read_only, anonymous });
         }
-        let own: BTreeSet<String> =
+        let explicit_targets: BTreeSet<String> =
             points.iter().filter(|point| !point.anonymous).map(|point| point.target.clone()).collect();
         for text in &config.volumes_from {
             let (container, mode) = text.split_once(':').unwrap_or((text, ""));
             let (record, _) = self.record(container)?;
             for mut point in record.mounts {
-                if matches!(point.kind, MountType::Tmpfs { .. }) || own.contains(&point.target) {
+                if matches!(point.kind, MountType::Tmpfs { .. }) || explicit_targets.contains(&point.target) {
                     continue;
                 }
                 points.retain(|other| other.target != point.target);
@@ -247,7 +246,7 @@ impl Runtime {
     fn prepare_mount_source(&self, point: &mut MountPoint, image: &Image) -> Result<()> {
         match &mut point.kind {
             MountType::Volume { name, no_copy, labels, options, subpath } => {
-                let (volume, made) = self.volumes().get_or_create_volume(name, labels, options, point.anonymous)?;
+                let (volume, created) = self.volumes().get_or_create_volume(name, labels, options, point.anonymous)?;
                 if *no_copy || VolumeMountSource::from_options(&volume.options)?.is_some() {
                     return Ok(());
                 }
@@ -256,7 +255,7 @@ impl Runtime {
                 }
                 let empty = fs::read_dir(&volume.mountpoint).is_ok_and(|mut entries| entries.next().is_none());
                 if empty {
-                    let mounted = !made && !self.volumes().containers_using_volume(name)?.is_empty();
+                    let mounted = !created && !self.volumes().containers_using_volume(name)?.is_empty();
                     copy_up::populate_volume_from_image(image, &point.target, &volume.mountpoint, mounted)?;
                 }
             }
@@ -273,7 +272,7 @@ impl Runtime {
     }
 }
 
-/// Makes up a name for a volume that has none, and returns it.
+/// Generates and returns a name for an anonymous volume.
 fn name_anonymous_volume(point: &mut MountPoint) -> Option<String> {
     match &mut point.kind {
         MountType::Volume { name, .. } if name.is_empty() => {
@@ -284,7 +283,7 @@ fn name_anonymous_volume(point: &mut MountPoint) -> Option<String> {
     }
 }
 
-/// Adds the volumes that an image asks for, where nothing else is mounted.
+/// Adds the volumes that an image declares, unless their targets already have a mount.
 fn add_image_volumes(image: &ImageConfig, points: &mut Vec<MountPoint>) -> Result<()> {
     if image.volumes.len() > IMAGE_VOLUMES_MAX {
         return Err(Error::InvalidConfig(format!(
@@ -342,7 +341,7 @@ fn check_mount(mount: &MountSpec) -> Result<()> {
     }
 }
 
-/// Makes a container's directory, and takes its lock.
+/// Creates a container's directory and takes its lock.
 fn create_and_lock_directory(paths: &ContainerPaths) -> Result<FileLock> {
     paths.directory.parent().into_iter().for_each(crate::kernel::filesystem::enable_ext4_directory_spreading);
     loop {
@@ -363,7 +362,7 @@ impl ContainerConfig {
     /// As [`Runtime::create`].
     pub fn check(&self) -> Result<()> {
         let mut any = Self { entrypoint: Some(vec!["program".to_owned()]), ..self.clone() };
-        // Another machine may have more processors than this one.
+        // Another host may have more CPUs than this one.
         any.limits.nano_cpus = None;
         resolve::merge_with_image_config(&any, &ImageConfig::default())?;
         validate_container_config(&any)
@@ -423,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_has_its_volumes_once_and_not_without_end() {
+    fn image_volumes_are_deduplicated_and_limited_in_number() {
         let image = |volumes: Vec<String>| ImageConfig { volumes, ..ImageConfig::default() };
         let mut points = Vec::new();
         add_image_volumes(&image(["/a", "/a/", "relative", "/b"].map(str::to_owned).to_vec()), &mut points).unwrap();

@@ -42,8 +42,8 @@ fn visit_dependencies_first(
         return;
     }
     for needed in dependencies_of(&records[index]) {
-        let named = records.iter().position(|other| other.name == needed);
-        if let Some(other) = named.or_else(|| records.iter().position(|other| other.id.starts_with(needed))) {
+        let by_name = records.iter().position(|other| other.name == needed);
+        if let Some(other) = by_name.or_else(|| records.iter().position(|other| other.id.starts_with(needed))) {
             visit_dependencies_first(other, records, seen, order);
         }
     }
@@ -56,7 +56,7 @@ pub(super) fn dependencies_of(record: &ContainerRecord) -> Vec<&str> {
     namespace_owners(&record.config).chain(links.map(|link| link.container.as_str())).collect()
 }
 
-/// The containers whose namespaces one shares, by name or id.
+/// The names or IDs of the containers whose namespaces this container shares.
 pub(super) fn namespace_owners(config: &ContainerConfig) -> impl Iterator<Item = &str> {
     let network = match &config.network {
         NetworkMode::Container(other) => Some(other.as_str()),
@@ -74,7 +74,7 @@ mod tests {
     use crate::records::config::ResolvedConfig;
 
     #[test]
-    fn whoever_is_needed_comes_first() {
+    fn containers_are_sorted_after_their_dependencies() {
         let record = |name: &str, network: Option<&str>, ipc: &str| {
             let network = network.map_or(NetworkMode::None, |other| NetworkMode::Container(other.to_owned()));
             let config = ContainerConfig { network, ipc_mode: ipc.to_owned(), ..ContainerConfig::default() };

@@ -7,15 +7,15 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use skep_common::resolv_conf::ResolvConf;
 
-/// What /etc/hosts is made of.
+/// The inputs of `/etc/hosts`.
 #[derive(Debug, Default)]
 pub(crate) struct Hosts<'a> {
     /// `name:address` or `name=address`; the address may be `host-gateway`.
     pub(crate) extra: &'a [String],
-    /// What `host-gateway` means.
+    /// The address that `host-gateway` resolves to.
     pub(crate) host_gateway: Option<Ipv4Addr>,
     /// The container's own addresses and names.
-    pub(crate) own: Vec<(IpAddr, String)>,
+    pub(crate) entries: Vec<(IpAddr, String)>,
 }
 
 const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
@@ -35,7 +35,7 @@ pub(crate) fn render_hosts_file(base: Option<&str>, hosts: &Hosts<'_>) -> String
             _ => _ = writeln!(text, "{address}\t{name}"),
         }
     }
-    for (address, name) in &hosts.own {
+    for (address, name) in &hosts.entries {
         _ = writeln!(text, "{address}\t{name}");
     }
     text
@@ -50,17 +50,17 @@ pub(crate) fn own_host_names(hostname: &str, domain: Option<&str>) -> String {
     }
 }
 
-/// Returns `/etc/hosts` with the container's entries for its previous addresses replaced by `own`.
-pub(crate) fn replace_own_entries(text: &str, had: &[IpAddr], own: &[(IpAddr, String)]) -> String {
+/// Returns `/etc/hosts` with the container's entries for its previous addresses replaced by `entries`.
+pub(crate) fn replace_own_entries(text: &str, old_addresses: &[IpAddr], entries: &[(IpAddr, String)]) -> String {
     let is_old = |line: &&str| {
-        let address = line.split_whitespace().next().and_then(|word| word.parse().ok());
-        address.is_some_and(|address| had.contains(&address))
+        let address = line.split_whitespace().next().and_then(|field| field.parse().ok());
+        address.is_some_and(|address| old_addresses.contains(&address))
     };
-    let mut kept: String = text.lines().filter(|line| !is_old(line)).flat_map(|line| [line, "\n"]).collect();
-    for (address, names) in own {
-        _ = writeln!(kept, "{address}\t{names}");
+    let mut updated: String = text.lines().filter(|line| !is_old(line)).flat_map(|line| [line, "\n"]).collect();
+    for (address, names) in entries {
+        _ = writeln!(updated, "{address}\t{names}");
     }
-    kept
+    updated
 }
 
 /// Returns `/etc/hosts` with a linked container's address updated. `names` are its alias and host name, which identify
@@ -77,9 +77,9 @@ pub(crate) fn replace_link_address(text: &str, names: &str, address: IpAddr) -> 
 pub(crate) fn parse_extra_host(line: &str) -> Option<(&str, &str)> {
     let (name, address) = line.split_once(['=', ':'])?;
     let address = address.trim_start_matches('[').trim_end_matches(']');
-    let known = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
+    let is_valid = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
     let is_one_line = !name.contains(|character: char| character.is_whitespace() && character != ' ');
-    (known && !name.trim().is_empty() && is_one_line).then_some((name, address))
+    (is_valid && !name.trim().is_empty() && is_one_line).then_some((name, address))
 }
 
 /// The user's DNS options.
@@ -90,14 +90,14 @@ pub(crate) struct Dns<'a> {
     pub(crate) options: &'a [String],
 }
 
-/// Which name server a container asks.
+/// The name servers that a container uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resolver {
-    /// The shim's, at 127.0.0.11.
+    /// The shim's embedded DNS server, at 127.0.0.11.
     Embedded,
     /// The host's servers, except loopback ones, which the container cannot reach.
     Filtered,
-    /// Exactly the host's.
+    /// The host's servers, unfiltered.
     Host,
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn is_systemd_resolved_stub(host: &str) -> bool {
     !servers.is_empty() && servers.iter().all(|server| server.address == IpAddr::from([127, 0, 0, 53]))
 }
 
-/// /etc/resolv.conf, from the host's.
+/// Renders a container's `/etc/resolv.conf` from the host's.
 pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) -> String {
     let host = ResolvConf::parse(host);
     let mut servers: Vec<String> = match resolver {
@@ -117,7 +117,7 @@ pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) 
     };
     if resolver == Resolver::Filtered && dns.servers.is_empty() {
         servers.retain(|server| server.parse::<IpAddr>().is_ok_and(|address| !address.is_loopback()));
-        // Most containers reach none over IPv6, and their C libraries ask the first three only.
+        // Most containers cannot reach IPv6 servers, and their C libraries query only the first three servers.
         if servers.iter().all(|server| server.contains(':')) {
             servers.truncate(2);
             servers.extend(["8.8.8.8", "8.8.4.4"].map(str::to_owned));
@@ -125,12 +125,12 @@ pub(crate) fn render_resolv_conf(host: &str, dns: &Dns<'_>, resolver: Resolver) 
     }
     let search = match dns.search {
         [] => host.search,
-        [only] if only == "." => Vec::new(),
-        given => given.to_vec(),
+        [single] if single == "." => Vec::new(),
+        configured => configured.to_vec(),
     };
     let mut options = match dns.options {
         [] => host.options,
-        given => given.to_vec(),
+        configured => configured.to_vec(),
     };
     if resolver == Resolver::Embedded && !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0".to_owned());
@@ -153,35 +153,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_and_extra_lines_follow_the_local_ones() {
+    fn etc_hosts_lists_extra_and_container_entries_after_localhost() {
         let extra = ["db:10.0.0.5".to_owned(), "gw=host-gateway".to_owned(), "bad".to_owned(), "six:::1".to_owned()];
-        let own = vec![(IpAddr::from([172, 17, 0, 2]), "web".to_owned())];
-        let text =
-            render_hosts_file(None, &Hosts { extra: &extra, host_gateway: Some(Ipv4Addr::new(172, 17, 0, 1)), own });
+        let entries = vec![(IpAddr::from([172, 17, 0, 2]), "web".to_owned())];
+        let text = render_hosts_file(
+            None,
+            &Hosts { extra: &extra, host_gateway: Some(Ipv4Addr::new(172, 17, 0, 1)), entries },
+        );
         assert!(text.starts_with("127.0.0.1\tlocalhost\n"));
         assert!(text.ends_with("10.0.0.5\tdb\n172.17.0.1\tgw\n::1\tsix\n172.17.0.2\tweb\n"), "{text}");
         assert_eq!(render_hosts_file(Some("1.2.3.4 h"), &Hosts::default()), "1.2.3.4 h\n");
     }
 
     #[test]
-    fn own_lines_are_replaced_and_others_stay() {
+    fn etc_hosts_update_replaces_only_the_containers_entries() {
         let text = "127.0.0.1\tlocalhost\n172.17.0.2\tweb\n10.0.0.5\tdb\n";
         let (old, new) = (IpAddr::from([172, 17, 0, 2]), IpAddr::from([172, 18, 0, 2]));
-        let own = [(old, "web".to_owned()), (new, "web".to_owned())];
-        let both = replace_own_entries(text, &[old], &own);
+        let entries = [(old, "web".to_owned()), (new, "web".to_owned())];
+        let both = replace_own_entries(text, &[old], &entries);
         assert_eq!(both, "127.0.0.1\tlocalhost\n10.0.0.5\tdb\n172.17.0.2\tweb\n172.18.0.2\tweb\n");
         assert_eq!(replace_own_entries(&both, &[old, new], &[]), "127.0.0.1\tlocalhost\n10.0.0.5\tdb\n");
     }
 
     #[test]
-    fn a_linked_container_moves() {
+    fn etc_hosts_link_entry_gets_the_new_address() {
         let text = "127.0.0.1\tlocalhost\n172.17.0.2\tdb 0123 redis\n172.17.0.3\tweb\n";
         let moved = replace_link_address(text, "db 0123 redis", IpAddr::from([172, 17, 0, 9]));
         assert_eq!(moved, "127.0.0.1\tlocalhost\n172.17.0.9\tdb 0123 redis\n172.17.0.3\tweb\n");
     }
 
     #[test]
-    fn loopback_servers_do_not_reach_a_container() {
+    fn loopback_nameservers_are_filtered_from_container_resolv_conf() {
         let host = "nameserver 127.0.0.53\nnameserver 10.1.1.1\nsearch a b\noptions edns0 trust-ad\n";
         let dns = Dns::default();
         let filtered = render_resolv_conf(host, &dns, Resolver::Filtered);
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stub_is_told_from_a_server() {
+    fn systemd_resolved_stub_is_detected() {
         assert!(is_systemd_resolved_stub("nameserver 127.0.0.53\noptions edns0 trust-ad\n"));
         for other in ["", "nameserver 10.1.1.1\n", "nameserver 127.0.0.53\nnameserver 10.1.1.1\n"] {
             assert!(!is_systemd_resolved_stub(other), "{other}");
@@ -206,18 +208,18 @@ mod tests {
     }
 
     #[test]
-    fn what_the_user_says_comes_first() {
+    fn user_dns_settings_override_host_resolv_conf() {
         let (servers, search, options) = ([IpAddr::from([9, 9, 9, 9])], [".".to_owned()], ["ndots:2".to_owned()]);
         let dns = Dns { servers: &servers, search: &search, options: &options };
         assert_eq!(render_resolv_conf("search x\n", &dns, Resolver::Filtered), "nameserver 9.9.9.9\noptions ndots:2\n");
         let embedded = render_resolv_conf("", &dns, Resolver::Embedded);
         assert_eq!(embedded, "nameserver 127.0.0.11\noptions ndots:2\n");
-        let own = Dns { servers: &[IpAddr::from([127, 0, 0, 1])], ..Dns::default() };
-        assert_eq!(render_resolv_conf("", &own, Resolver::Filtered), "nameserver 127.0.0.1\n");
+        let loopback = Dns { servers: &[IpAddr::from([127, 0, 0, 1])], ..Dns::default() };
+        assert_eq!(render_resolv_conf("", &loopback, Resolver::Filtered), "nameserver 127.0.0.1\n");
     }
 
     #[test]
-    fn a_host_name_is_known_without_its_domain_too() {
+    fn etc_hosts_includes_short_hostname_without_domain() {
         assert_eq!(own_host_names("mq", None), "mq");
         for (hostname, domain) in [("mq", Some("example.org")), ("mq.example.org", None), ("mq.example", Some("org"))] {
             assert_eq!(own_host_names(hostname, domain).split(' ').next_back(), Some("mq"), "{hostname}");

@@ -19,7 +19,7 @@ use crate::runtime::Runtime;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkedContainer {
     pub(crate) address: IpAddr,
-    /// Its names in /etc/hosts.
+    /// The linked container's names in `/etc/hosts`.
     pub(crate) names: String,
     /// `NAME=value`.
     pub(crate) variables: Vec<String>,
@@ -141,18 +141,22 @@ impl Runtime {
             for link in &endpoint.links {
                 let (other, state) = self.load_link_target_record(link)?;
                 if !state.status.is_active() {
-                    let (other, own) = (&other.name, &record.name);
-                    let message = format!("Cannot link to a non running container: /{other} AS /{own}/{}", link.alias);
+                    let (other, linking_name) = (&other.name, &record.name);
+                    let message =
+                        format!("Cannot link to a non running container: /{other} AS /{linking_name}/{}", link.alias);
                     return Err(Error::InvalidConfig(message));
                 }
                 let sandbox = self.net().sandbox(&SandboxId::new(&other.id)?)?;
-                let leg = sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).find(|leg| leg.network == network);
-                let Some(leg) = leg else {
+                let attachment = sandbox
+                    .iter()
+                    .flat_map(|sandbox| &sandbox.endpoints)
+                    .find(|attachment| attachment.network == network);
+                let Some(attachment) = attachment else {
                     let message = format!("container {} not attached to default bridge network", other.id);
                     return Err(Error::InvalidConfig(message));
                 };
                 self.record_reverse_link(&other.id, &record.id)?;
-                let address = leg.address.addr().into();
+                let address = attachment.address.addr().into();
                 linked.push(LinkedContainer {
                     address,
                     names: self.link_host_names(link, &other),
@@ -183,10 +187,11 @@ impl Runtime {
     /// start.
     pub(crate) fn update_linking_hosts_files(&self, record: &ContainerRecord, joined: &JoinedNetworks) {
         let Ok(entries) = std::fs::read_dir(self.container_paths(&record.id).reverse_links_dir()) else { return };
-        let is_default =
-            |leg: &&Endpoint| self.net().networks().get(leg.network.as_str()).is_ok_and(|it| it.is_predefined());
-        let mut legs = joined.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
-        let Some(address) = legs.find(is_default).map(|leg| leg.address.addr().into()) else { return };
+        let is_default = |endpoint: &&Endpoint| {
+            self.net().networks().get(endpoint.network.as_str()).is_ok_and(|it| it.is_predefined())
+        };
+        let mut endpoints = joined.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
+        let Some(address) = endpoints.find(is_default).map(|endpoint| endpoint.address.addr().into()) else { return };
         for id in entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()) {
             if let Err(error) = self.update_link_hosts_entry(&id, record, address) {
                 tracing::warn!(container.id = %id, %error, "cannot update the address of a linked container in /etc/hosts");
@@ -207,7 +212,7 @@ impl Runtime {
 }
 
 /// Docker's environment variables for a linked container: its ports, its name and its own environment.
-fn link_env_vars(alias: &str, own_name: &str, address: IpAddr, other: &ContainerRecord) -> Vec<String> {
+fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, other: &ContainerRecord) -> Vec<String> {
     let prefix = alias.to_uppercase().replace('-', "_");
     let exposed = other.resolved.exposed_ports.iter();
     let mut ports: Vec<(u16, &str)> = exposed
@@ -217,36 +222,36 @@ fn link_env_vars(alias: &str, own_name: &str, address: IpAddr, other: &Container
     ports.sort_by_key(|(port, protocol)| (*port, *protocol != "tcp"));
     let key = |(port, protocol): &(u16, &str)| format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
     let url = |(port, protocol): &(u16, &str)| format!("{protocol}://{address}:{port}");
-    let mut said: Vec<String> =
+    let mut variables: Vec<String> =
         ports.first().map(|first| format!("{prefix}_PORT={}", url(first))).into_iter().collect();
-    let mut left = ports.as_slice();
-    while let Some(first) = left.first() {
-        let length = consecutive_port_count(left);
-        if let (3.., Some(last)) = (length, left.get(length - 1)) {
+    let mut remaining = ports.as_slice();
+    while let Some(first) = remaining.first() {
+        let length = consecutive_port_count(remaining);
+        if let (3.., Some(last)) = (length, remaining.get(length - 1)) {
             let (key, end) = (key(first), format!("{prefix}_PORT_{}_{}", first.0, last.1.to_uppercase()));
-            said.extend([
+            variables.extend([
                 format!("{key}_START={}", url(first)),
                 format!("{key}_PORT_START={}", first.0),
                 format!("{end}_END={}", url(last)),
                 format!("{end}_PORT_END={}", last.0),
             ]);
         }
-        left = left.get(if length > 2 { length } else { 1 }..).unwrap_or_default();
+        remaining = remaining.get(if length > 2 { length } else { 1 }..).unwrap_or_default();
     }
     for port in &ports {
         let key = key(port);
-        said.extend([
+        variables.extend([
             format!("{key}={}", url(port)),
             format!("{key}_ADDR={address}"),
             format!("{key}_PORT={}", port.0),
             format!("{key}_PROTO={}", port.1),
         ]);
     }
-    said.push(format!("{prefix}_NAME=/{own_name}/{alias}"));
-    let own =
+    variables.push(format!("{prefix}_NAME=/{linking_name}/{alias}"));
+    let inherited =
         other.resolved.env.iter().filter(|variable| !variable.starts_with("HOME=") && !variable.starts_with("PATH="));
-    said.extend(own.map(|variable| format!("{prefix}_ENV_{variable}")));
-    said
+    variables.extend(inherited.map(|variable| format!("{prefix}_ENV_{variable}")));
+    variables
 }
 
 /// The length of the leading run of consecutive ports.
@@ -261,7 +266,7 @@ fn consecutive_port_count(ports: &[(u16, &str)]) -> usize {
 mod tests {
     use super::*;
 
-    fn said_of(ports: &[&str]) -> Vec<String> {
+    fn variables_for(ports: &[&str]) -> Vec<String> {
         let mut other: ContainerRecord = serde_json::from_value(serde_json::json!({
             "version": 1, "id": "a", "name": "redis", "created": "2026-01-01T00:00:00Z", "image_id": "",
             "config": {}, "resolved": {}, "mounts": [],
@@ -273,9 +278,9 @@ mod tests {
     }
 
     #[test]
-    fn a_link_says_what_docker_says() {
+    fn link_environment_variables_match_docker() {
         assert_eq!(
-            said_of(&["6379/tcp"]),
+            variables_for(&["6379/tcp"]),
             [
                 "MY_DB_PORT=tcp://172.17.0.2:6379",
                 "MY_DB_PORT_6379_TCP=tcp://172.17.0.2:6379",
@@ -286,16 +291,16 @@ mod tests {
                 "MY_DB_ENV_MODE=fast",
             ]
         );
-        assert_eq!(said_of(&[]), ["MY_DB_NAME=/web/my-db", "MY_DB_ENV_MODE=fast"]);
+        assert_eq!(variables_for(&[]), ["MY_DB_NAME=/web/my-db", "MY_DB_ENV_MODE=fast"]);
     }
 
     #[test]
-    fn three_ports_in_a_row_are_a_range_too() {
-        let said = said_of(&["82/tcp", "80/tcp", "81/tcp", "90/udp"]);
-        assert_eq!(said[0], "MY_DB_PORT=tcp://172.17.0.2:80");
-        for wanted in ["PORT_80_TCP_START=tcp://172.17.0.2:80", "PORT_80_TCP_PORT_END=82", "PORT_90_UDP_PROTO=udp"] {
-            assert!(said.contains(&format!("MY_DB_{wanted}")), "{wanted}: {said:#?}");
+    fn link_variables_include_range_for_three_consecutive_ports() {
+        let variables = variables_for(&["82/tcp", "80/tcp", "81/tcp", "90/udp"]);
+        assert_eq!(variables[0], "MY_DB_PORT=tcp://172.17.0.2:80");
+        for expected in ["PORT_80_TCP_START=tcp://172.17.0.2:80", "PORT_80_TCP_PORT_END=82", "PORT_90_UDP_PROTO=udp"] {
+            assert!(variables.contains(&format!("MY_DB_{expected}")), "{expected}: {variables:#?}");
         }
-        assert!(!said_of(&["80/tcp", "81/tcp"]).iter().any(|variable| variable.contains("START")));
+        assert!(!variables_for(&["80/tcp", "81/tcp"]).iter().any(|variable| variable.contains("START")));
     }
 }

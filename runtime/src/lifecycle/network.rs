@@ -18,18 +18,18 @@ use crate::launch::{DnsSettings, Launch};
 use crate::records::config::{ContainerConfig, ContainerRecord, EndpointConfig, NetworkMode};
 use crate::runtime::Runtime;
 
-/// Files that containers with the same network have in common.
+/// Files shared by containers that share a network namespace.
 const SHARED_FILES: [&str; 3] = ["/etc/resolv.conf", "/etc/hostname", "/etc/hosts"];
 
-/// The network a container got.
+/// The networks that a container has joined.
 #[derive(Debug)]
 pub(crate) struct JoinedNetworks {
     pub(crate) namespace: Namespace,
     pub(crate) sandbox: Option<Sandbox>,
-    /// What `host-gateway` means in /etc/hosts.
+    /// The address of `host-gateway` in `/etc/hosts`.
     pub(crate) host_gateway: Option<Ipv4Addr>,
     /// Networks with DNS.
-    named: Vec<NetworkId>,
+    dns_networks: Vec<NetworkId>,
     /// No network has external access: all are internal, or the container has left its last one.
     internal: bool,
     /// Settings inherited from the container whose network is shared.
@@ -46,7 +46,7 @@ pub(crate) struct SharedNetwork {
 
 impl JoinedNetworks {
     pub(crate) fn has_dns_network(&self) -> bool {
-        !self.named.is_empty()
+        !self.dns_networks.is_empty()
     }
 
     /// The addresses at which other containers on its networks reach it, in order. A task that is only on the ingress
@@ -56,18 +56,24 @@ impl JoinedNetworks {
     }
 
     /// The host side of the published ports that match the predicate.
-    pub(crate) fn host_ports(&self, is_meant: impl Fn(&BoundPort) -> bool) -> Vec<HostPort> {
-        let ports = self.sandbox.iter().flat_map(|sandbox| &sandbox.ports).filter(|port| is_meant(port));
+    pub(crate) fn host_ports(&self, predicate: impl Fn(&BoundPort) -> bool) -> Vec<HostPort> {
+        let ports = self.sandbox.iter().flat_map(|sandbox| &sandbox.ports).filter(|port| predicate(port));
         ports.map(|port| (port.host_ip, port.host_port, port.protocol)).collect()
     }
 
     /// The settings of the container's name server.
     pub(crate) fn dns_settings(&self, net: &Net, config: &ContainerConfig) -> DnsSettings {
-        let overlays = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|leg| leg.overlay);
-        let here = overlays.map(|leg| net.paths().local_dns_records_file(&leg.network));
+        let overlays =
+            self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints).filter(|attachment| attachment.overlay);
+        let local_files = overlays.map(|attachment| net.paths().local_dns_records_file(&attachment.network));
         let servers = config.dns.iter().filter(|server| !self.internal || self.is_on_link(**server));
         DnsSettings {
-            record_files: self.named.iter().map(|network| net.paths().dns_records(network)).chain(here).collect(),
+            record_files: self
+                .dns_networks
+                .iter()
+                .map(|network| net.paths().dns_records(network))
+                .chain(local_files)
+                .collect(),
             servers: servers.map(|address| SocketAddr::new(*address, 53)).collect(),
             host_servers: !self.internal && config.dns.is_empty(),
             links: config
@@ -81,11 +87,13 @@ impl JoinedNetworks {
 
     /// Whether an address is the container's own, or on one of its networks.
     fn is_on_link(&self, address: IpAddr) -> bool {
-        let mut legs = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
+        let mut endpoints = self.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         address.is_loopback()
-            || legs.any(|leg| match address {
-                IpAddr::V4(address) => leg.ipv4().is_some_and(|own| own.contains(&address)),
-                IpAddr::V6(address) => leg.ipv6.as_ref().is_some_and(|own| own.address.contains(&address)),
+            || endpoints.any(|endpoint| match address {
+                IpAddr::V4(address) => endpoint.ipv4().is_some_and(|assigned| assigned.contains(&address)),
+                IpAddr::V6(address) => {
+                    endpoint.ipv6.as_ref().is_some_and(|assigned| assigned.address.contains(&address))
+                }
             })
     }
 
@@ -99,7 +107,7 @@ impl JoinedNetworks {
     }
 }
 
-/// `bridge`, `host`, `none` and `container:ID` given as a network's name.
+/// Converts the network names `bridge`, `host`, `none` and `container:ID` to network modes.
 pub(crate) fn normalise_network_mode(config: &mut ContainerConfig) {
     if config.network != NetworkMode::Endpoints || config.endpoints.len() != 1 || config.endpoints[0].overlay {
         return;
@@ -122,48 +130,48 @@ pub(crate) fn normalise_network_mode(config: &mut ContainerConfig) {
 }
 
 impl Runtime {
-    /// Gives the container its network.
+    /// Connects the container to its networks.
     pub(crate) fn join_networks(&self, record: &ContainerRecord) -> Result<JoinedNetworks> {
         self.rejoin_networks(record, false)
     }
 
     /// The same for a running container. If it `has_ports`, it keeps them even after leaving its last network.
     pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {
-        let without = |namespace, shared| JoinedNetworks {
+        let without_sandbox = |namespace, shared| JoinedNetworks {
             namespace,
             sandbox: None,
             host_gateway: None,
-            named: Vec::new(),
+            dns_networks: Vec::new(),
             internal: false,
             shared,
         };
         match &record.config.network {
             NetworkMode::Host => {
-                // No bridge need be there.
+                // Use localhost, since there may be no bridge.
                 return Ok(JoinedNetworks {
                     host_gateway: Some(Ipv4Addr::LOCALHOST),
-                    ..without(Namespace::Host, None)
+                    ..without_sandbox(Namespace::Host, None)
                 });
             }
             NetworkMode::Container(other) => {
                 let (namespace, shared) = self.other_container_network(other)?;
-                return Ok(without(namespace, Some(shared)));
+                return Ok(without_sandbox(namespace, Some(shared)));
             }
             NetworkMode::None | NetworkMode::Endpoints => {}
         }
         let mut intent = SandboxIntent::new(SandboxId::new(&record.id)?, &record.name);
         intent.ports.clone_from(&record.resolved.ports);
         intent.sysctls = network_sysctls(&record.config);
-        let mut named = Vec::new();
+        let mut dns_networks = Vec::new();
         if record.config.network == NetworkMode::Endpoints {
             for endpoint in effective_endpoints(&record.config) {
                 let local =
                     if endpoint.overlay { None } else { Some(self.find_joinable_local_network(&endpoint.network)?) };
-                let leg = build_endpoint_request(record, &endpoint, local.as_ref())?;
+                let request = build_endpoint_request(record, &endpoint, local.as_ref())?;
                 if local.as_ref().is_none_or(NetworkDefinition::resolves_container_names) {
-                    named.push(leg.network.id().clone());
+                    dns_networks.push(request.network.id().clone());
                 }
-                intent.endpoints.push(leg);
+                intent.endpoints.push(request);
             }
         } else if !has_ports {
             intent.ports.clear();
@@ -177,7 +185,7 @@ impl Runtime {
                 | skep_net::Error::AddressUnavailable { .. }
                 | skep_net::Error::MacTaken { .. },
             ) => {
-                // Perhaps a container that was killed has it.
+                // A killed container may still hold the resource: remove stale sandboxes and retry.
                 self.remove_stale_sandboxes()?;
                 self.create_remapped_network_namespace(record, &intent.id)?;
                 self.net().connect_with_route_ports(&intent, &route_ports)?
@@ -192,7 +200,7 @@ impl Runtime {
             namespace: Namespace::Path(sandbox.namespace.clone()),
             sandbox: Some(sandbox),
             host_gateway: gateway,
-            named,
+            dns_networks,
             internal,
             shared: None,
         })
@@ -211,8 +219,8 @@ impl Runtime {
             if state.status.is_active() {
                 self.net().update_mesh_ports(&SandboxId::new(&id)?, &NetworkId::new(network)?, ports)?;
             }
-            for leg in record.config.endpoints.iter_mut().filter(|leg| leg.network == network) {
-                leg.published = ports.to_vec();
+            for endpoint in record.config.endpoints.iter_mut().filter(|endpoint| endpoint.network == network) {
+                endpoint.published = ports.to_vec();
             }
             files::store_json(&self.container_paths(&id).config_file(), &record)
         })
@@ -272,13 +280,13 @@ impl Runtime {
 
     /// The namespaces that are kept alive only by their containers' processes.
     fn find_unmounted_namespaces(&self) -> Vec<(SandboxId, OwnedFd)> {
-        let held = |id: SandboxId| {
+        let open_netns = |id: SandboxId| {
             let init = self.load_container_state(id.as_str()).ok()?.filter(|state| state.status.is_active())?.init?;
-            // Opened first: the number may be another process' by now.
+            // Open before checking liveness: the PID may have been reused.
             let namespace = std::fs::File::open(format!("/proc/{}/ns/net", init.pid)).ok()?;
             init.is_alive().then(|| (id, namespace.into()))
         };
-        self.net().list_sandboxes_missing_netns().unwrap_or_default().into_iter().filter_map(held).collect()
+        self.net().list_sandboxes_missing_netns().unwrap_or_default().into_iter().filter_map(open_netns).collect()
     }
 
     fn find_joinable_local_network(&self, name: &str) -> Result<NetworkDefinition> {
@@ -312,27 +320,30 @@ impl Runtime {
 }
 
 fn reachable_addresses(sandbox: &Sandbox, config: &ContainerConfig) -> Vec<IpAddr> {
-    let is_mesh = |leg: &Endpoint| {
-        let asked = config.endpoints.iter().find(|endpoint| endpoint.network == leg.network.as_str());
-        leg.overlay && asked.is_some_and(|endpoint| !endpoint.published.is_empty() || !endpoint.route_ports.is_empty())
+    let is_mesh = |attachment: &Endpoint| {
+        let configured = config.endpoints.iter().find(|endpoint| endpoint.network == attachment.network.as_str());
+        attachment.overlay
+            && configured.is_some_and(|endpoint| !endpoint.published.is_empty() || !endpoint.route_ports.is_empty())
     };
-    let legs: Vec<&Endpoint> = sandbox.endpoints.iter().filter(|leg| leg.network_name != GATEWAY_BRIDGE).collect();
-    let (mesh, own): (Vec<&Endpoint>, Vec<&Endpoint>) = legs.into_iter().partition(|leg| is_mesh(leg));
-    // Servers that listen at their host name have to do so where the mesh's clients arrive.
-    let way_out = sandbox.endpoints.iter().find(|leg| leg.default_route).filter(|_| !mesh.is_empty());
-    let found = if own.is_empty() { way_out.map_or(mesh, |leg| vec![leg]) } else { own };
+    let attachments: Vec<&Endpoint> =
+        sandbox.endpoints.iter().filter(|attachment| attachment.network_name != GATEWAY_BRIDGE).collect();
+    let (mesh, regular): (Vec<&Endpoint>, Vec<&Endpoint>) =
+        attachments.into_iter().partition(|attachment| is_mesh(attachment));
+    // Servers that bind to their host name must listen on the address at which mesh clients arrive.
+    let egress = sandbox.endpoints.iter().find(|attachment| attachment.default_route).filter(|_| !mesh.is_empty());
+    let found = if regular.is_empty() { egress.map_or(mesh, |attachment| vec![attachment]) } else { regular };
     found.into_iter().flat_map(Endpoint::addresses).collect()
 }
 
 /// The address at which the container reaches the host: its default gateway, or else that of its bridge.
 fn host_gateway(sandbox: &Sandbox) -> Option<Ipv4Addr> {
-    let behind = || sandbox.endpoints.iter().filter(|leg| leg.parent.is_none());
-    let out = behind().find(|leg| leg.default_route);
-    let local = || behind().find(|leg| !leg.overlay);
-    out.or_else(local).and_then(|leg| leg.gateway)
+    let candidates = || sandbox.endpoints.iter().filter(|endpoint| endpoint.parent.is_none());
+    let out = candidates().find(|endpoint| endpoint.default_route);
+    let local = || candidates().find(|endpoint| !endpoint.overlay);
+    out.or_else(local).and_then(|endpoint| endpoint.gateway)
 }
 
-/// The networks to join: docker's default, where none is named.
+/// The networks to join: Docker's default network if none is specified.
 pub(crate) fn effective_endpoints(config: &ContainerConfig) -> Vec<EndpointConfig> {
     match config.endpoints.is_empty() {
         true => vec![EndpointConfig { network: "bridge".to_owned(), ..EndpointConfig::default() }],
@@ -371,14 +382,14 @@ fn build_endpoint_request(
 
 /// The requested sysctls plus Docker's defaults, which allow unprivileged low ports and ping.
 fn network_sysctls(config: &ContainerConfig) -> BTreeMap<String, String> {
-    // The kernel takes no groups that a user namespace does not know.
+    // The kernel rejects groups that are not mapped in the user namespace.
     let last_group = IdMap::of_groups().last().min(i32::MAX.cast_unsigned());
     let mut sysctls = BTreeMap::from([
         ("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()),
         ("net.ipv4.ping_group_range".to_owned(), format!("0 {last_group}")),
     ]);
-    let given = config.sysctls.iter().filter(|(name, _)| name.starts_with("net."));
-    sysctls.extend(given.map(|(name, value)| (name.clone(), value.clone())));
+    let configured = config.sysctls.iter().filter(|(name, _)| name.starts_with("net."));
+    sysctls.extend(configured.map(|(name, value)| (name.clone(), value.clone())));
     sysctls
 }
 
@@ -395,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn special_names_become_modes() {
+    fn special_network_names_become_network_modes() {
         assert_eq!(with_network("host").network, NetworkMode::Host);
         assert_eq!(with_network("none").network, NetworkMode::None);
         assert_eq!(with_network("container:x").network, NetworkMode::Container("x".to_owned()));
@@ -433,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_found_on_its_own_networks_and_finds_the_host_on_its_way_out() {
+    fn hosts_addresses_prefer_user_networks_and_gateway_uses_default_route() {
         let published = skep_net::PublishedPort {
             host_ip: None,
             published: 8080,
@@ -462,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn the_users_sysctls_win() {
+    fn user_network_sysctls_override_defaults() {
         let name = "net.ipv4.ip_unprivileged_port_start".to_owned();
         let mut config = ContainerConfig::default();
         config.sysctls.insert(name.clone(), "1024".to_owned());

@@ -40,12 +40,12 @@ const EXIT_CODE_LOST: i32 = 255;
 /// Minimum age at which a directory without a lock file counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-/// The containers of a node as they were found.
+/// The result of scanning a node's containers.
 pub(crate) struct ContainerScan {
     /// The container summaries, without network details.
     pub(crate) containers: Vec<ContainerSummary>,
     /// The IDs of running containers with a live shim.
-    minded: BTreeSet<String>,
+    supervised: BTreeSet<String>,
 }
 
 impl Runtime {
@@ -62,24 +62,24 @@ impl Runtime {
     /// at all if another process has cached them since they changed.
     pub(crate) fn scan_containers(&self) -> Result<ContainerScan> {
         let (ids, boot) = (self.all_container_ids()?, skep_common::procfs::boot_id());
-        let mut found = ContainerScan { containers: Vec::with_capacity(ids.len()), minded: BTreeSet::new() };
-        let (known, left) = (&self.known.containers, self.roots().list_cache_file());
-        let is_first = known.load_from_file(&left);
-        let kept = known.get_each(&self.roots().containers(), &ids, |of| self.read_container_entry(of));
-        for (id, kept) in ids.iter().zip(kept) {
-            let Some(kept) = kept.ok().filter(|kept| self.is_cached_state_valid(id, kept, &boot)) else {
+        let mut found = ContainerScan { containers: Vec::with_capacity(ids.len()), supervised: BTreeSet::new() };
+        let (cache, cache_file) = (&self.cache.containers, self.roots().list_cache_file());
+        let is_first = cache.load_from_file(&cache_file);
+        let cached = cache.get_each(&self.roots().containers(), &ids, |dir| self.read_container_entry(dir));
+        for (id, cached) in ids.iter().zip(cached) {
+            let Some(cached) = cached.ok().filter(|cached| self.is_cached_state_valid(id, cached, &boot)) else {
                 found.containers.extend(self.repair_and_load_summary(id));
                 continue;
             };
-            let mut container = kept.summary.clone();
+            let mut container = cached.summary.clone();
             if container.state.status.is_active() {
-                found.minded.insert(id.clone());
+                found.supervised.insert(id.clone());
             }
             container.state = self.add_latest_health_results(id, container.state);
             found.containers.push(container);
         }
         if is_first {
-            known.save_to_file(&left);
+            cache.save_to_file(&cache_file);
         }
         Ok(found)
     }
@@ -90,14 +90,14 @@ impl Runtime {
     /// As of [`Self::record`].
     pub fn cached_container_record(&self, name_or_id: &str) -> Result<(Arc<ContainerRecord>, ContainerState)> {
         let id = self.resolve(name_or_id)?;
-        let kept = self
-            .known
+        let cached = self
+            .cache
             .containers
-            .get_one_of_many(&self.container_paths(&id).directory, |of| self.read_container_entry(of));
+            .get_one_of_many(&self.container_paths(&id).directory, |dir| self.read_container_entry(dir));
         let boot = skep_common::procfs::boot_id();
-        let sound = kept.ok().filter(|kept| self.is_cached_state_valid(&id, kept, &boot));
-        match sound.and_then(|kept| {
-            Some((kept.get_or_load_record(&self.container_paths(&id).config_file())?, kept.summary.state.clone()))
+        let valid = cached.ok().filter(|cached| self.is_cached_state_valid(&id, cached, &boot));
+        match valid.and_then(|cached| {
+            Some((cached.get_or_load_record(&self.container_paths(&id).config_file())?, cached.summary.state.clone()))
         }) {
             Some((record, state)) => Ok((record, self.add_latest_health_results(&id, state))),
             None => self.record(&id).map(|(record, state)| (Arc::new(record), state)),
@@ -105,9 +105,9 @@ impl Runtime {
     }
 
     /// Whether a container's cached state is current and needs no repair.
-    fn is_cached_state_valid(&self, id: &str, kept: &CachedContainer, boot: &str) -> bool {
-        let is_alive = |shim| kept.shim.is_alive(shim);
-        !self.is_container_orphaned(id, &kept.summary.state, boot, is_alive, || kept.auto_remove)
+    fn is_cached_state_valid(&self, id: &str, cached: &CachedContainer, boot: &str) -> bool {
+        let is_alive = |shim| cached.shim.is_alive(shim);
+        !self.is_container_orphaned(id, &cached.summary.state, boot, is_alive, || cached.auto_remove)
     }
 
     /// Reads a container's directory, unless the container is only partly created.
@@ -122,8 +122,8 @@ impl Runtime {
 
     /// Removes leftover resources of deleted or stopped containers.
     pub(crate) fn remove_stale_resources(&self, found: &ContainerScan) -> Result<()> {
-        self.remove_stale_run_directories(&found.minded)?;
-        self.remove_stale_sandboxes_except(&found.minded)
+        self.remove_stale_run_directories(&found.supervised)?;
+        self.remove_stale_sandboxes_except(&found.supervised)
     }
 
     /// Repairs a container as far as possible and loads it; `None` if it is gone, partly created, or corrupt.
@@ -169,21 +169,21 @@ impl Runtime {
             return Ok(Vec::new());
         }
         let (mut failed, mut waiting) = (Vec::new(), Vec::new());
-        let wanted = self.containers_to_restart(&boot)?;
+        let to_restart = self.containers_to_restart(&boot)?;
         let mut records = self.load_all_records()?;
         // Containers with static addresses start first, so that dynamic allocation does not take them.
         records.sort_by_key(|record| {
             !record.config.endpoints.iter().any(|it| !it.overlay && (it.address.is_some() || it.ipv6_address.is_some()))
         });
         for record in dependencies::sort_by_dependencies(records) {
-            if let Err(error) = self.restart_after_reboot(&record, &boot, &wanted, &mut waiting) {
+            if let Err(error) = self.restart_after_reboot(&record, &boot, &to_restart, &mut waiting) {
                 failed.push((record, error));
             }
         }
         // Retry once: a container may have lacked something that another provides, or a disk that is mounted by now.
-        let again =
+        let retry =
             |record: &ContainerRecord| self.start_unless_running(&record.id, None, true, StartOptions::default());
-        failed.retain(|(record, _)| !wanted.contains(&record.id) || again(record).is_err());
+        failed.retain(|(record, _)| !to_restart.contains(&record.id) || retry(record).is_err());
         if !waiting.is_empty() {
             files::store_json(&self.roots().pending_recovery_file(), &waiting)?;
         }
@@ -192,12 +192,12 @@ impl Runtime {
         Ok(failed.into_iter().map(|(record, error)| (record.name, error)).collect())
     }
 
-    /// Starts one container after a reboot, if it is `wanted`. It stays in `waiting` while its network is unavailable.
+    /// Starts one container after a reboot, if it is `to_restart`. It stays in `waiting` while its network is unavailable.
     fn restart_after_reboot(
         &self,
         record: &ContainerRecord,
         boot: &str,
-        wanted: &[String],
+        to_restart: &[String],
         waiting: &mut Vec<String>,
     ) -> Result<()> {
         let id = &record.id;
@@ -212,8 +212,8 @@ impl Runtime {
             };
         }
         match state {
-            // One that was started, and perhaps stopped, since the boot is not to be started again.
-            Some(state) if state.boot_id == boot || !wanted.contains(id) => Ok(()),
+            // Do not restart a container that was already started, and perhaps stopped, since this boot.
+            Some(state) if state.boot_id == boot || !to_restart.contains(id) => Ok(()),
             Some(_) if self.is_waiting_for_overlay(record, waiting) => {
                 waiting.push(id.clone());
                 Ok(())
@@ -231,25 +231,25 @@ impl Runtime {
     pub fn start_containers_awaiting_overlay(&self) -> Result<usize> {
         let path = self.roots().pending_recovery_file();
         let Some(ids) = files::load_json::<Vec<String>>(&path)? else { return Ok(0) };
-        let (boot, mut left) = (skep_common::procfs::boot_id(), Vec::new());
+        let (boot, mut remaining) = (skep_common::procfs::boot_id(), Vec::new());
         for id in &ids {
             // Removed or started meanwhile.
             let Some(state) = self.load_container_state(id)?.filter(|state| state.boot_id != boot) else { continue };
             let Ok((record, _)) = self.record(id) else { continue };
-            if self.is_waiting_for_overlay(&record, &left) {
-                left.push(id.clone());
+            if self.is_waiting_for_overlay(&record, &remaining) {
+                remaining.push(id.clone());
             } else if !state.status.is_active()
                 && let Err(error) = self.start_unless_running(id, None, true, StartOptions::default())
             {
                 tracing::warn!(container.id = %id, error = %DisplayChain(&error), "cannot start the container after a reboot");
             }
         }
-        match left.len() {
+        match remaining.len() {
             0 => files::remove_file_and_temporary(&path)?,
-            count if count < ids.len() => files::store_json(&path, &left)?,
+            count if count < ids.len() => files::store_json(&path, &remaining)?,
             _ => {}
         }
-        Ok(left.len())
+        Ok(remaining.len())
     }
 
     /// Whether a container needs a swarm network that this host does not have yet, or depends on a container in
@@ -266,11 +266,11 @@ impl Runtime {
     fn containers_to_restart(&self, boot: &str) -> Result<Vec<String>> {
         let path = self.roots().recovery_plan_file();
         match files::load_json::<(String, Vec<String>)>(&path) {
-            Ok(Some((of, ids))) if of == boot => return Ok(ids),
+            Ok(Some((recorded_boot, ids))) if recorded_boot == boot => return Ok(ids),
             Ok(_) | Err(Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
-        let wanted = |record: &ContainerRecord| {
+        let should_restart = |record: &ContainerRecord| {
             let before = self
                 .load_container_state(&record.id)
                 .unwrap_or_else(|_| Some(state_for_unreadable_file(record)))
@@ -286,7 +286,8 @@ impl Runtime {
                 RestartPolicy::OnFailure(_) => before.status.is_active(),
             }
         };
-        let ids: Vec<String> = self.load_all_records()?.into_iter().filter(wanted).map(|record| record.id).collect();
+        let ids: Vec<String> =
+            self.load_all_records()?.into_iter().filter(should_restart).map(|record| record.id).collect();
         files::store_json(&path, &(boot, &ids))?;
         Ok(ids)
     }
@@ -352,7 +353,7 @@ impl Runtime {
             return Ok(paths.directory.exists());
         }
         let state = match self.load_container_state(id) {
-            // The shim, if there is one, is going to replace it.
+            // A live shim will replace the damaged state file.
             Err(Error::Damaged { .. }) => return Ok(self.connect_to_shim(id).is_err()),
             state => state?.unwrap_or_default(),
         };
@@ -404,7 +405,7 @@ impl Runtime {
         }
         let is_cut_short = state.status.is_active();
         let exit_code = if is_cut_short { EXIT_CODE_KILLED } else { state.exit_code };
-        // What ended with the machine did not end now.
+        // A container that ended with a reboot did not die just now.
         let died = is_cut_short && !rebooted;
         let remove =
             record.config.auto_remove && state.started_at.is_some() && !self.container_paths(id).is_being_restarted();
@@ -464,8 +465,8 @@ impl Runtime {
     /// Writes the `die` event that the shim could not.
     fn emit_die_event(&self, record: &ContainerRecord, state: &ContainerState, exit_code: i32) {
         let seconds = state.started_at.map_or(0, |started| process::now().duration_since(started).as_secs());
-        let said = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
-        self.journal().record_container_event(record, "die", &said);
+        let attributes = [("exitCode", &*exit_code.to_string()), ("execDuration", &*seconds.to_string())];
+        self.journal().record_container_event(record, "die", &attributes);
     }
 
     /// Releases a container's kernel and network resources; with `remove`, also removes the container. Idempotent. The
@@ -479,9 +480,9 @@ impl Runtime {
             Ok(None) => Ok(()),
             Err(error) => Err(error),
         };
-        let left = self.leave_networks(id).and(self.release_volume_mounts(id));
-        // Kept for the next attempt when something is still there.
-        let emptied = if deleted.is_ok() && left.is_ok() { paths.remove_run_directory() } else { Ok(()) };
+        let released = self.leave_networks(id).and(self.release_volume_mounts(id));
+        // If teardown was incomplete, keep the run directory for the next attempt.
+        let emptied = if deleted.is_ok() && released.is_ok() { paths.remove_run_directory() } else { Ok(()) };
         if mounted
             && emptied.is_ok()
             && let Ok(Some(record)) = files::load_json(&paths.config_file())
@@ -489,37 +490,37 @@ impl Runtime {
             self.journal().record_volume_unmount_events(&record);
         }
         let removed = if remove { self.delete_container_files(id, true) } else { Ok(()) };
-        deleted.and(left).and(emptied).and(removed)
+        deleted.and(released).and(emptied).and(removed)
     }
 
     fn leave_networks(&self, id: &str) -> Result<()> {
         let sandbox = skep_net::SandboxId::new(id)?;
-        let left = self.net().sandbox(&sandbox).unwrap_or_default();
+        let existing = self.net().sandbox(&sandbox).unwrap_or_default();
         match self.net().disconnect(&sandbox) {
             Ok(()) | Err(skep_net::Error::SandboxNotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        if let Some(sandbox) = left {
+        if let Some(sandbox) = existing {
             self.journal().record_endpoint_events("disconnect", &sandbox);
         }
         Ok(())
     }
 
-    /// Whether the container's state says that it runs, and its shim lives.
+    /// Whether the container is recorded as running and its shim is alive.
     fn is_running_with_live_shim(&self, id: &str) -> bool {
         let state = self.load_container_state(id).ok().flatten().unwrap_or_default();
         state.status.is_active() && state.shim.is_some_and(|shim| shim.is_alive())
     }
 
-    /// Takes away the networks of containers that neither run nor are being started.
+    /// Removes the network sandboxes of containers that are neither running nor starting.
     pub(crate) fn remove_stale_sandboxes(&self) -> Result<()> {
         self.remove_stale_sandboxes_except(&BTreeSet::new())
     }
 
-    fn remove_stale_sandboxes_except(&self, minded: &BTreeSet<String>) -> Result<()> {
+    fn remove_stale_sandboxes_except(&self, supervised: &BTreeSet<String>) -> Result<()> {
         let live = |id: &skep_net::SandboxId| {
             let id = id.as_str();
-            if minded.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
+            if supervised.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
                 return true;
             }
             match FileLock::attempt_existing(&self.container_paths(id).lock_file()) {
@@ -535,16 +536,16 @@ impl Runtime {
         Ok(())
     }
 
-    /// Removes what is left of a container that has no config.json: half made, or half removed.
+    /// Removes the leftovers of a container without `config.json`: one that was partly created or partly removed.
     pub(crate) fn remove_incomplete_container(&self, id: &str) -> Result<()> {
         self.tear_down_container(id, false)?;
         self.delete_container_files(id, false)
     }
 
-    /// Directories below the run root whose container is gone.
-    fn remove_stale_run_directories(&self, minded: &BTreeSet<String>) -> Result<()> {
+    /// Removes the run directories of containers that no longer exist.
+    fn remove_stale_run_directories(&self, supervised: &BTreeSet<String>) -> Result<()> {
         for id in self.run_root_container_ids()?.iter() {
-            if !minded.contains(id) && !self.container_paths(id).directory.exists() {
+            if !supervised.contains(id) && !self.container_paths(id).directory.exists() {
                 self.tear_down_container(id, false)?;
             }
         }
@@ -556,8 +557,8 @@ impl Runtime {
 /// recovery will give it.
 fn state_without_exit_record(state: ContainerState) -> ContainerState {
     let rebooted = state.boot_id != skep_common::procfs::boot_id();
-    let lives = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
-    if lives || !state.status.is_active() {
+    let has_live_process = !rebooted && [state.shim, state.init].into_iter().flatten().any(ProcessId::is_alive);
+    if has_live_process || !state.status.is_active() {
         return state;
     }
     ContainerState {

@@ -17,10 +17,10 @@ use crate::runtime::Runtime;
 use crate::streams::control::Request;
 use crate::streams::early_attach;
 
-/// How to remove.
+/// Options for removing a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoveOptions {
-    /// Kill it if it runs.
+    /// Kill the container if it is running.
     pub force: bool,
     /// Remove its anonymous volumes.
     pub volumes: bool,
@@ -34,7 +34,7 @@ impl Runtime {
     /// removed, but one of its volumes was kept because of a mount in it.
     pub fn remove(&self, name_or_id: &str, options: &RemoveOptions) -> Result<()> {
         let (record, state) = match self.record(name_or_id) {
-            // Whatever keeps it from being healed: a damaged file, a full disk, a network that is gone.
+            // Force removal whatever prevents the repair: a damaged file, a full disk, a missing network.
             Err(error) if options.force && !error.is_not_found() => {
                 return self.remove_damaged_container(&self.resolve(name_or_id)?, options);
             }
@@ -46,20 +46,20 @@ impl Runtime {
         } else if state.status.can_stop() {
             match self.kill_for_removal(&id) {
                 Err(error @ Error::WillNotDie(_)) => return Err(error),
-                // It may have ended, and only that could not be put on record.
+                // The container may have exited, with only the recording of its exit failing.
                 Err(_) => return self.remove_damaged_container(&id, options),
                 Ok(()) => {}
             }
         }
         let lock = match self.lock_container(&id) {
             Ok(lock) => lock,
-            // With --rm, its shim has removed it.
+            // With `--rm`, the shim has already removed the container.
             Err(Error::NoSuchContainer(_)) if options.force => return Ok(()),
             Err(error) => return Err(error),
         };
         match self.wait_for_stable_state(&id)? {
             Some(state) if options.force && !state.status.can_remove() => {
-                // A shim whose starter was killed has only now started it.
+                // A shim whose starting command was killed has only just started the container.
                 drop(lock);
                 return self.remove(&id, options);
             }
@@ -67,10 +67,10 @@ impl Runtime {
             None => return Ok(()),
         }
         self.tear_down_container(&id, false)?;
-        let kept = self.delete_files_and_volumes(&id, options.volumes)?;
+        let volume_conflicts = self.delete_files_and_volumes(&id, options.volumes)?;
         drop(lock);
         tracing::info!(container.id = %id, "removed");
-        check_no_volume_kept(&kept)
+        check_no_volume_kept(&volume_conflicts)
     }
 
     /// Removes the container of a volume operation and its anonymous volumes, if it was ever created.
@@ -85,7 +85,7 @@ impl Runtime {
     fn remove_damaged_container(&self, id: &str, options: &RemoveOptions) -> Result<()> {
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout: Some(0), for_removal: true };
         if let Ok(stream) = self.send_shim_request(id, &stop) {
-            // Should its shim be of no help: tearing down ends what is left.
+            // Best effort: if the shim fails to stop the container, teardown kills the remaining processes.
             stream.set_read_timeout(Some(KILL_TIMEOUT)).ok();
             self.wait_for_container_exit(id, None, &stream).ok();
         }
@@ -94,13 +94,13 @@ impl Runtime {
             lock => lock?,
         };
         self.tear_down_container(id, false)?;
-        let kept = self.delete_files_and_volumes(id, options.volumes)?;
+        let volume_conflicts = self.delete_files_and_volumes(id, options.volumes)?;
         drop(lock);
         tracing::info!(container.id = %id, "removed, though damaged");
-        check_no_volume_kept(&kept)
+        check_no_volume_kept(&volume_conflicts)
     }
 
-    /// Gives a container another name.
+    /// Renames a container.
     ///
     /// # Errors
     /// [`Error::NameConflict`], [`Error::InvalidName`], [`Error::NoSuchContainer`].
@@ -122,7 +122,7 @@ impl Runtime {
         files::store_json(&self.container_paths(id).config_file(), &record)?;
         self.journal().record_container_event(&record, "rename", &[("oldName", &format!("/{old}"))]);
         self.release_name(&old, id)?;
-        // Its neighbours find it by its name.
+        // Rejoin the networks, because other containers resolve this one by name.
         match state.status.is_active() && record.config.network == NetworkMode::Endpoints {
             true => self.join_networks(&record).map(drop),
             false => Ok(()),
@@ -159,12 +159,12 @@ impl Runtime {
         } else {
             self.release_names_of(id)?;
         }
-        let mut kept = Vec::new();
+        let mut volume_conflicts = Vec::new();
         for point in record.iter().flat_map(|record| &record.mounts).filter(|point| volumes && point.anonymous) {
             if let MountType::Volume { name, .. } = &point.kind {
                 match self.volumes().remove(name, true) {
                     Ok(()) | Err(Error::VolumeInUse { .. }) => {}
-                    Err(Error::VolumeConflict(reason)) => kept.push(reason),
+                    Err(Error::VolumeConflict(reason)) => volume_conflicts.push(reason),
                     Err(error) => return Err(error),
                 }
             }
@@ -184,7 +184,7 @@ impl Runtime {
         if let Some(record) = &record {
             self.journal().record_container_event(record, "destroy", &[]);
         }
-        Ok(kept)
+        Ok(volume_conflicts)
     }
 
     /// Releases the name of a container whose creation was killed before the name was recorded.

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_container_has_made_of_its_files_stays() {
+    fn etc_file_rewrite_skips_non_utf8_and_oversized_files() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("hosts");
         let greet = |text: &str| format!("{text}there\n");

@@ -57,7 +57,7 @@ const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub struct StartOptions<'a> {
     /// The contents of the container's `memory_files`, then the values of its `secret_env`.
     pub contents: &'a [Vec<u8>],
-    /// It stops by itself after this time, as after [`Runtime::lease`].
+    /// The container stops by itself after this time, as with [`Runtime::lease`].
     pub lease: Option<Duration>,
 }
 
@@ -150,7 +150,7 @@ impl Runtime {
         }
     }
 
-    /// Undoes what is left, and records the failure in state.json. The lock is held.
+    /// Cleans up after a failed start and records the failure in `state.json`. The caller holds the lock.
     fn clean_up_failed_start(&self, record: &ContainerRecord, error: Error) -> Error {
         let is_temporary = match &error {
             Error::Network(cause) => matches!(**cause, skep_net::Error::OverlayNotHere { .. }),
@@ -168,12 +168,12 @@ impl Runtime {
             other => Error::Start {
                 name: record.name.clone(),
                 message: DisplayChain(&other).to_string(),
-                // 1 is said of another container, whose namespaces were to be shared.
+                // Exit code 1 would refer to another container, whose namespaces were to be shared.
                 exit_code: other.exit_code().max(125),
             },
         };
         let Error::Start { message, exit_code, .. } = &error else { return error };
-        // The shim removes a container that is to be removed, and what it held of the kernel.
+        // The shim has already removed an auto-remove container and its kernel resources.
         if !self.container_paths(&record.id).config_file().exists() {
             return error;
         }
@@ -245,13 +245,16 @@ impl Runtime {
 
     /// The container's host name.
     pub(crate) fn container_hostname(&self, record: &ContainerRecord) -> String {
-        let own = || skep_common::names::short_id(&record.id).to_owned();
+        let default_hostname = || skep_common::names::short_id(&record.id).to_owned();
         match &record.config.hostname {
             Some(hostname) => hostname.clone(),
             None if record.config.network == NetworkMode::Host || record.config.uts_mode == "host" => {
-                nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_else(own)
+                nix::unistd::gethostname()
+                    .ok()
+                    .and_then(|name| name.into_string().ok())
+                    .unwrap_or_else(default_hostname)
             }
-            None => own(),
+            None => default_hostname(),
         }
     }
 
@@ -268,9 +271,9 @@ impl Runtime {
         let host_network = config.network == NetworkMode::Host;
         let base = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
         let names = hosts::own_host_names(hostname, config.domainname.as_deref());
-        let own = joined.addresses(config).into_iter().map(|address| (address, names.clone()));
-        let own = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(own).collect();
-        let text = Hosts { extra: &config.extra_hosts, host_gateway: joined.host_gateway, own };
+        let entries = joined.addresses(config).into_iter().map(|address| (address, names.clone()));
+        let entries = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(entries).collect();
+        let text = Hosts { extra: &config.extra_hosts, host_gateway: joined.host_gateway, entries };
         write(paths.hosts(), &hosts::render_hosts_file(base.as_deref(), &text))?;
         write(paths.resolv_conf(), &self.build_resolv_conf(record, joined.has_dns_network()))
     }
@@ -285,12 +288,12 @@ impl Runtime {
             (false, false) => Resolver::Filtered,
         };
         let read = |path: &str| std::fs::read_to_string(path).ok();
-        let own = read("/etc/resolv.conf").unwrap_or_default();
-        // The stub of systemd-resolved answers on the host's loopback only; here are the servers that it asks.
-        let behind = || read("/run/systemd/resolve/resolv.conf");
+        let host_conf = read("/etc/resolv.conf").unwrap_or_default();
+        // systemd-resolved's stub listens only on the host's loopback; this file lists its upstream servers.
+        let read_upstream = || read("/run/systemd/resolve/resolv.conf");
         let host = match resolver {
-            Resolver::Filtered if hosts::is_systemd_resolved_stub(&own) => behind().unwrap_or(own),
-            _ => own,
+            Resolver::Filtered if hosts::is_systemd_resolved_stub(&host_conf) => read_upstream().unwrap_or(host_conf),
+            _ => host_conf,
         };
         hosts::render_resolv_conf(&host, &dns, resolver)
     }
@@ -307,17 +310,17 @@ impl Runtime {
         let paths = self.container_paths(&record.id);
         let [masked_paths, read_only_paths] = security.system_paths(config);
         let (namespaces, joined_processes) = self.resolve_container_namespaces(record, joined)?;
-        let own_hostname = namespaces.uts == Namespace::Private;
+        let has_private_uts = namespaces.uts == Namespace::Private;
         let mut container = KernelConfig {
             id: record.id.clone(),
             state_dir: paths.libcontainer_state_dir(),
             filter_dir: self.roots().seccomp_cache_dir(),
             rootfs: self.build_rootfs_config(record)?,
             process: resolve::build_main_process(config, resolved, hostname)?,
-            // As docker: the host and other containers have an init already.
+            // As in Docker: the PID namespace of the host or of another container already has an init.
             init: config.init == Some(true) && namespaces.pid == Namespace::Private,
-            hostname: own_hostname.then(|| hostname.to_owned()),
-            domainname: config.domainname.clone().filter(|_| own_hostname),
+            hostname: has_private_uts.then(|| hostname.to_owned()),
+            domainname: config.domainname.clone().filter(|_| has_private_uts),
             namespaces,
             mounts: self.build_kernel_mounts(record)?,
             files: self.etc_file_bind_mounts(record, joined),
@@ -402,7 +405,7 @@ impl Runtime {
     pub(crate) fn build_rootfs_config(&self, record: &ContainerRecord) -> Result<Rootfs> {
         let paths = self.container_paths(&record.id);
         let Layers { base: lower_base, names: mut lower } = self.image_layers_by_id(&record.image_id)?;
-        // Below the image: what that has of its own counts, and nothing here is a change of the container's.
+        // The init layer goes below the image, so the image's files win and its own files are not container changes.
         lower.push(self.ensure_init_layer(&paths)?.display().to_string());
         Ok(Rootfs {
             lower_base,
@@ -440,7 +443,7 @@ impl Runtime {
         Ok(directory)
     }
 
-    /// What is mounted into a container, for the kernel.
+    /// Converts a container's mounts to their kernel-level configuration.
     pub(crate) fn build_kernel_mounts(&self, record: &ContainerRecord) -> Result<Vec<Mount>> {
         let socket = self.container_paths(&record.id).api_socket();
         let mut points = record.mounts.clone();
@@ -485,13 +488,14 @@ impl Runtime {
     /// The bind mounts over the image's `/etc` files. A user mount at the same path takes precedence.
     fn etc_file_bind_mounts(&self, record: &ContainerRecord, joined: &JoinedNetworks) -> Vec<FileBind> {
         let paths = self.container_paths(&record.id);
-        let own = [
+        let etc_files = [
             (paths.resolv_conf(), "/etc/resolv.conf"),
             (paths.hostname(), "/etc/hostname"),
             (paths.hosts(), "/etc/hosts"),
         ];
-        let own = own.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
-        let generated = joined.shared.as_ref().map_or(own.to_vec(), |shared| shared.files.clone());
+        let etc_files =
+            etc_files.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
+        let generated = joined.shared.as_ref().map_or(etc_files.to_vec(), |shared| shared.files.clone());
         let replaced = |file: &FileBind| record.mounts.iter().any(|point| point.target == file.target);
         // Read-only if the root file system is, whichever container owns the files.
         let as_root = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
@@ -547,16 +551,16 @@ impl Runtime {
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
         let client = match attach {
             Some(attach) => {
-                let (mut near, far) = UnixStream::pair().map_err(failed)?;
-                control::send_request(&mut near, &attach.shim_attach_request()).map_err(failed)?;
-                Some((near, far))
+                let (mut client_end, shim_end) = UnixStream::pair().map_err(failed)?;
+                control::send_request(&mut client_end, &attach.shim_attach_request()).map_err(failed)?;
+                Some((client_end, shim_end))
             }
             None => None,
         };
-        // The shim lives in a mount namespace of its own; its clean-up has to be done in ours.
+        // The shim runs in its own mount namespace, but must clean up in the caller's.
         let mounts = std::fs::File::open("/proc/self/ns/mnt").map_err(failed)?;
         let mut fds: Vec<BorrowedFd<'_>> = vec![lock.as_fd(), mounts.as_fd()];
-        fds.extend(client.iter().map(|(_, far)| far.as_fd()));
+        fds.extend(client.iter().map(|(_, shim_end)| shim_end.as_fd()));
         fds.extend(dns.iter().flat_map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]));
         fds.push(files.as_fd());
         let files_sizes = files.sizes().to_vec();
@@ -571,7 +575,7 @@ impl Runtime {
         let is_lost =
             || self.recorded_shim_process(&record.id).is_some_and(|shim| Some(shim) != before && !shim.is_alive());
         match serde_json::from_slice(&read_shim_start_report(&ours, is_lost).map_err(failed)?) {
-            Ok(StartReport::Started { warnings }) => Ok((client.map(|(near, _)| near), warnings)),
+            Ok(StartReport::Started { warnings }) => Ok((client.map(|(client_end, _)| client_end), warnings)),
             Ok(StartReport::Failed { message, exit_code }) => {
                 Err(Error::Start { name: record.name.clone(), message, exit_code })
             }
@@ -649,7 +653,7 @@ pub(crate) struct DnsSockets {
 }
 
 impl DnsSockets {
-    /// Opens them in a container's network namespace.
+    /// Opens the sockets in a container's network namespace.
     ///
     /// # Errors
     /// The namespace cannot be entered, or the sockets cannot be bound.
@@ -675,7 +679,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_shim_is_not_waited_for_whoever_holds_its_socket() {
+    fn start_does_not_wait_for_dead_shim_whose_socket_stays_open() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let _held = theirs.try_clone().unwrap();
         assert_eq!(read_shim_start_report(&ours, || true).unwrap(), b"");

@@ -25,21 +25,21 @@ use crate::records::transitions::Operation;
 use crate::runtime::Runtime;
 use crate::streams::control::{self, Ended, Request, kind};
 
-/// How long a container may take to end after SIGKILL, as docker has it.
+/// How long a container may take to exit after SIGKILL, as in Docker.
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a shim's response. Shorter than the timeout for the container's lock, which the caller may hold.
 const SHIM_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How to stop.
+/// Options for stopping a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StopOptions {
-    /// Which signal; `None` for the container's.
+    /// The stop signal; `None` uses the container's.
     pub signal: Option<String>,
-    /// Seconds until SIGKILL; `None` for the container's, -1 is never.
+    /// Seconds until SIGKILL; `None` uses the container's timeout, -1 waits forever.
     pub timeout: Option<i64>,
 }
 
-/// What to change of a container.
+/// The changes to apply to a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Update {
     /// New limits; `None` fields are unchanged. Block device limits replace all existing ones of the same kind.
@@ -102,31 +102,31 @@ impl Runtime {
         }
         match self.send_shim_request(&record.id, &Request::Stop { signal, timeout, for_removal }) {
             Ok(stream) => {
-                let patience = u64::try_from(timeout.unwrap_or(record.resolved.stop_timeout)).ok();
-                let patience = patience.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_TIMEOUT));
-                if !self.stops_within_timeout(&record.id, state.shim, &stream, patience)? {
+                let wait_limit = u64::try_from(timeout.unwrap_or(record.resolved.stop_timeout)).ok();
+                let wait_limit = wait_limit.map(|seconds| Duration::from_secs(seconds).saturating_add(KILL_TIMEOUT));
+                if !self.stops_within_timeout(&record.id, state.shim, &stream, wait_limit)? {
                     self.kill_unresponsive_shim(&record, &state)?;
                 }
             }
-            // It ended meanwhile.
+            // The container exited in the meantime.
             Err(Error::NotRunning(_)) => drop(self.exit_code_after_disconnect(&record.id, state.shim)?),
             Err(error) => return Err(error),
         }
         Ok(Some(record))
     }
 
-    /// Whether a shim that was asked to stop finishes in time. Once its process has exited, `patience` is extended
+    /// Whether a shim that was asked to stop finishes in time. Once its process has exited, `timeout` is extended
     /// while other containers ahead of it leave their networks, which they do one at a time.
     fn stops_within_timeout(
         &self,
         id: &str,
         shim: Option<ProcessId>,
         stream: &UnixStream,
-        mut patience: Option<Duration>,
+        mut timeout: Option<Duration>,
     ) -> Result<bool> {
-        let mut known = None;
+        let mut previous = None;
         loop {
-            stream.set_read_timeout(patience).map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
+            stream.set_read_timeout(timeout).map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
             match self.wait_for_container_exit(id, shim, stream) {
                 Err(Error::Shim { source, .. }) if source.kind() == ErrorKind::WouldBlock => {}
                 ended => return ended.map(|_| true),
@@ -134,10 +134,10 @@ impl Runtime {
             let has_ended =
                 self.load_container_state(id).is_ok_and(|state| state.is_none_or(|state| !state.status.is_active()));
             let last = self.net().last_disconnect_started_at(&SandboxId::new(id)?);
-            if !has_ended || known.replace(last) == Some(last) {
+            if !has_ended || previous.replace(last) == Some(last) {
                 return Ok(false);
             }
-            patience = Some(if last.is_some() { SHIM_RESPONSE_TIMEOUT } else { KILL_TIMEOUT });
+            timeout = Some(if last.is_some() { SHIM_RESPONSE_TIMEOUT } else { KILL_TIMEOUT });
         }
     }
 
@@ -171,8 +171,8 @@ impl Runtime {
         drop(lock);
         let hangs = || {
             Cgroup::find(&self.container_cgroup_path(record))
-                .and_then(|own| own.processes())
-                .is_ok_and(|left| !left.is_empty())
+                .and_then(|cgroups| cgroups.processes())
+                .is_ok_and(|remaining| !remaining.is_empty())
         };
         match healed {
             Err(_) if hangs() => Err(Error::WillNotDie(record.name.clone())),
@@ -199,7 +199,7 @@ impl Runtime {
         self.stop_with_signal(&record.id, Some(libc::SIGKILL), Some(0), false).map(drop)
     }
 
-    /// The same, but waits for nothing.
+    /// Sends a signal to the container's init process without waiting for it to exit.
     pub(crate) fn send_container_signal(&self, name_or_id: &str, signal: &str) -> Result<()> {
         let signal = signal::parse(signal)?;
         let (record, state) = self.record(name_or_id)?;
@@ -228,13 +228,13 @@ impl Runtime {
         self.call_shim(&id, &Request::Files { source, sizes, signals })
     }
 
-    /// Makes a running container stop by itself after `left`, unless the lease is renewed before; `None` cancels the
+    /// Makes a running container stop by itself after `remaining`, unless the lease is renewed before; `None` cancels the
     /// lease. The time includes host suspend.
     ///
     /// # Errors
     /// [`Error::NotRunning`], [`Error::Refused`] by a shim of an earlier release.
-    pub fn lease(&self, name_or_id: &str, left: Option<Duration>) -> Result<()> {
-        let until_ms = left.map(process::boot_deadline_ms);
+    pub fn lease(&self, name_or_id: &str, remaining: Option<Duration>) -> Result<()> {
+        let until_ms = remaining.map(process::boot_deadline_ms);
         let id = self.resolve(name_or_id)?;
         self.call_shim(&id, &Request::Lease { until_ms })
     }
@@ -380,7 +380,7 @@ impl Runtime {
         connected.map_err(|source| shim_unreachable_error(id, source))
     }
 
-    /// A request that is answered at once.
+    /// Sends a request to which the shim responds immediately.
     fn call_shim(&self, id: &str, request: &Request) -> Result<()> {
         self.query_shim(id, request).map(drop)
     }
@@ -400,11 +400,11 @@ impl Runtime {
             .map_err(Error::syscall_error("setsockopt (SO_RCVTIMEO)"))?;
         loop {
             match control::read_frame(stream).map_err(failed)? {
-                Some((kind::DONE, answer)) => return Ok(answer),
+                Some((kind::DONE, response)) => return Ok(response),
                 Some((kind::REFUSED, reason)) => {
                     return Err(Error::Refused(String::from_utf8_lossy(&reason).into_owned()));
                 }
-                // It ends right now: a signal has nothing to do any more.
+                // The container is exiting, so a signal would have no effect.
                 Some((kind::ENDED, _)) | None => return Ok(Vec::new()),
                 Some(_) => {}
             }
@@ -493,7 +493,7 @@ mod tests {
     use crate::records::config::Limits;
 
     #[test]
-    fn limits_of_devices_take_the_place_of_all_of_their_kind() {
+    fn update_replaces_all_block_device_limits_of_the_same_kind() {
         let limit = |device: &str, kind, value| BlockLimit { device: device.into(), kind, value };
         let limits = |block_devices| Limits {
             cgroup: CgroupLimits { block_devices, ..CgroupLimits::default() },

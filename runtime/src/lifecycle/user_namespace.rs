@@ -34,7 +34,7 @@ const MIN_RANGE_SIZE: u32 = 1024;
 const FALLBACK_SHARED_RANGE: OwnIds = OwnIds { user: 0x7740_0000, group: 0x7740_0000, count: DEFAULT_RANGE_SIZE };
 const FALLBACK_AUTO_RANGE: OwnIds = OwnIds { user: 0x7741_0000, group: 0x7741_0000, count: 0x08bd_0000 };
 
-/// What `--userns` asks for.
+/// The mode requested by `--userns`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UsernsMode {
     /// The host's configured default.
@@ -82,15 +82,15 @@ impl Runtime {
     /// allocates a range.
     pub(super) fn inherited_id_range(&self, config: &ContainerConfig) -> Result<Option<OwnIds>> {
         let invalid = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
-        let wanted = UsernsMode::parse(&config.userns_mode)?;
-        let has_own = matches!(wanted, UsernsMode::Own(_));
-        let default = if wanted == UsernsMode::Default { default_remap_range() } else { Ok(None) };
+        let mode = UsernsMode::parse(&config.userns_mode)?;
+        let is_auto = matches!(mode, UsernsMode::Own(_));
+        let default = if mode == UsernsMode::Default { default_remap_range() } else { Ok(None) };
         let is_alone = dependencies::namespace_owners(config).next().is_none();
-        if wanted == UsernsMode::Host || (!has_own && is_alone && matches!(default, Ok(None))) {
+        if mode == UsernsMode::Host || (!is_auto && is_alone && matches!(default, Ok(None))) {
             return Ok(None);
         }
         if in_user_namespace() {
-            return match has_own {
+            return match is_auto {
                 true => invalid(
                     "--userns auto needs root: rootless containers already run in the user's own user \
                          namespace",
@@ -106,11 +106,11 @@ impl Runtime {
         if first.is_some_and(|first| shared.any(|other| other != first)) {
             return invalid("cannot share namespaces of containers that are in different user namespaces");
         }
-        if first == Some(None) && (has_own || default.is_some()) {
+        if first == Some(None) && (is_auto || default.is_some()) {
             return invalid("cannot share namespaces of a container in the host's user namespace: use --userns host");
         }
         let ids = first.flatten().or(default);
-        if ids.is_some() || has_own {
+        if ids.is_some() || is_auto {
             validate_userns_options(config)?;
         }
         Ok(ids)
@@ -124,10 +124,10 @@ impl Runtime {
             return Ok(None);
         }
         let lock = FileLock::exclusive(&self.roots().containers().join("ids.lock"))?;
-        let taken: Vec<OwnIds> =
+        let allocated: Vec<OwnIds> =
             self.load_all_records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
         let all = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
-        let found = find_free_range(all, size, &taken).ok_or_else(|| {
+        let found = find_free_range(all, size, &allocated).ok_or_else(|| {
             Error::InvalidConfig(format!(
                 "no range of {size} ids is left for a user namespace: remove containers, ask for fewer (--userns \
                  auto:size=…), or give the user {} a larger range in /etc/subuid and /etc/subgid",
@@ -164,10 +164,10 @@ impl Runtime {
         }
         for volume in self.host_backed_volumes(record)? {
             for mount in mounts.iter_mut() {
-                if let MountKind::Bind { source, own_ids, .. } = &mut mount.kind
+                if let MountKind::Bind { source, own_ids: idmapped, .. } = &mut mount.kind
                     && *source == volume
                 {
-                    *own_ids = false;
+                    *idmapped = false;
                 }
             }
         }
@@ -204,7 +204,7 @@ fn validate_userns_options(config: &ContainerConfig) -> Result<()> {
         ),
         (config.pid_mode == "host", "cannot share the host PID namespace when user namespaces are enabled"),
     ];
-    match refusals.into_iter().find(|(asked, _)| *asked) {
+    match refusals.into_iter().find(|(is_set, _)| *is_set) {
         Some((_, refusal)) => Err(Error::InvalidConfig(format!("{refusal} (--userns host)"))),
         None => Ok(()),
     }
@@ -241,22 +241,22 @@ fn subordinate_range(user: &str) -> Option<OwnIds> {
 }
 
 /// The first unused range of this size.
-fn find_free_range(all: OwnIds, size: u32, taken: &[OwnIds]) -> Option<OwnIds> {
+fn find_free_range(all: OwnIds, size: u32, allocated: &[OwnIds]) -> Option<OwnIds> {
     let part = |from: u32| {
         from.checked_add(size).filter(|end| *end <= all.count)?;
         Some(OwnIds { user: all.user.checked_add(from)?, group: all.group.checked_add(from)?, count: size })
     };
-    let meet = |[one, ones]: [u32; 2], [other, others]: [u32; 2]| {
+    let overlap = |[one, ones]: [u32; 2], [other, others]: [u32; 2]| {
         u64::from(one) < u64::from(other) + u64::from(others) && u64::from(other) < u64::from(one) + u64::from(ones)
     };
     let is_free = |part: &OwnIds| {
-        !taken.iter().any(|other| {
-            meet([part.user, part.count], [other.user, other.count])
-                || meet([part.group, part.count], [other.group, other.count])
+        !allocated.iter().any(|other| {
+            overlap([part.user, part.count], [other.user, other.count])
+                || overlap([part.group, part.count], [other.group, other.count])
         })
     };
     let after = |first: u32, count: u32, all: u32| first.checked_add(count)?.checked_sub(all);
-    let ends = taken.iter().flat_map(|other| {
+    let ends = allocated.iter().flat_map(|other| {
         [after(other.user, other.count, all.user), after(other.group, other.count, all.group)].into_iter().flatten()
     });
     let mut starts: Vec<u32> = ends.chain([0]).collect();
@@ -270,11 +270,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn podmans_words_say_who_a_container_is() {
-        let wanted = |mode: &str| UsernsMode::parse(mode).ok();
-        assert_eq!(["", "host"].map(wanted), [Some(UsernsMode::Default), Some(UsernsMode::Host)]);
+    fn userns_option_parses_host_and_podman_auto_modes() {
+        let parse_mode = |mode: &str| UsernsMode::parse(mode).ok();
+        assert_eq!(["", "host"].map(parse_mode), [Some(UsernsMode::Default), Some(UsernsMode::Host)]);
         assert_eq!(
-            ["auto", "auto:size=5000"].map(wanted),
+            ["auto", "auto:size=5000"].map(parse_mode),
             [Some(UsernsMode::Own(DEFAULT_RANGE_SIZE)), Some(UsernsMode::Own(5000))]
         );
         for mode in ["private", "auto:", "auto:size=", "auto:size=10", "auto:uidmapping=0:0:1", "keep-id", "HOST"] {
@@ -284,27 +284,27 @@ mod tests {
     }
 
     #[test]
-    fn no_id_is_given_out_twice() {
+    fn allocated_userns_id_ranges_never_overlap() {
         let all = OwnIds { user: 1000, group: 5000, count: 100 };
         let ids = |from: u32, count: u32| OwnIds { user: 1000 + from, group: 5000 + from, count };
-        let mut taken = Vec::new();
+        let mut allocated = Vec::new();
         for expected in [ids(0, 40), ids(40, 40)] {
-            let found = find_free_range(all, 40, &taken).unwrap();
+            let found = find_free_range(all, 40, &allocated).unwrap();
             assert_eq!(found, expected);
-            taken.push(found);
+            allocated.push(found);
         }
-        assert_eq!(find_free_range(all, 40, &taken), None);
-        assert_eq!(find_free_range(all, 20, &taken), Some(ids(80, 20)));
-        // The place of one that is removed is the next one's.
-        taken.remove(0);
-        assert_eq!(find_free_range(all, 40, &taken), Some(ids(0, 40)));
-        // Groups may have been set apart elsewhere meanwhile.
+        assert_eq!(find_free_range(all, 40, &allocated), None);
+        assert_eq!(find_free_range(all, 20, &allocated), Some(ids(80, 20)));
+        // A removed container's range is reused.
+        allocated.remove(0);
+        assert_eq!(find_free_range(all, 40, &allocated), Some(ids(0, 40)));
+        // The subordinate ranges may have moved since, so that only the group IDs overlap.
         let moved = OwnIds { user: 1, group: 5000, count: 10 };
         assert_eq!(find_free_range(all, 20, &[moved]), Some(ids(10, 20)));
     }
 
     #[test]
-    fn what_a_user_namespace_takes_away_is_refused_in_dockers_words() {
+    fn options_incompatible_with_userns_are_rejected_with_docker_messages() {
         let refusal = |config: ContainerConfig| validate_userns_options(&config).map_err(|error| error.to_string());
         assert_eq!(refusal(ContainerConfig::default()), Ok(()));
         let privileged = refusal(ContainerConfig { privileged: true, ..Default::default() }).unwrap_err();

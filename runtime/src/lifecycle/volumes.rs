@@ -1,7 +1,7 @@
 //! Mounts and unmounts volumes backed by their own mount: a network file system, another disk or a tmpfs.
 //!
-//! What the volume's options name is mounted on its directory before the first container that uses it starts, and is taken
-//! away after the last has ended.
+//! The file system in the volume's options is mounted on its directory before the first container that uses it starts, and unmounted after
+//! the last one exits.
 //!
 //! ```text
 //! RUN_ROOT/volumes/<name>/lock    held while it is mounted or unmounted; a server may take its time
@@ -45,7 +45,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// The same for the calling thread alone, whose mount namespace ends with it.
+    /// Mounts a container's volumes for the calling thread only, whose mount namespace ends with it.
     pub(crate) fn mount_volumes_for_thread(&self, record: &ContainerRecord) -> Result<()> {
         files::make_directory(&self.container_paths(&record.id).run)?;
         self.volumes().admit_container(record)?;
@@ -97,18 +97,18 @@ impl Runtime {
 }
 
 impl VolumeMountSource {
-    /// Mounts it in the calling thread's mount namespace.
+    /// Mounts the volume's file system in the calling thread's mount namespace.
     pub(super) fn mount(&self, target: &Path) -> Result<()> {
         let failed = |reason: String| KernelError::Mount {
             what: self.device.clone(),
             target: target.display().to_string(),
             source: std::io::Error::other(reason),
         };
-        let look_up = |name: &str| match skep_http::resolve_blocking(name) {
+        let resolve = |name: &str| match skep_http::resolve_blocking(name) {
             Ok(addresses) => addresses.first().map(ToString::to_string).ok_or_else(|| format!("no such host: {name}")),
             Err(error) => Err(error),
         };
-        let Self { kind, device, options } = self.clone().with_resolved_server_address(look_up).map_err(failed)?;
+        let Self { kind, device, options } = self.clone().with_resolved_server_address(resolve).map_err(failed)?;
         Ok(mount_device(&device, &kind, &options, target)?)
     }
 }

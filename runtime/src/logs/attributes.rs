@@ -34,7 +34,7 @@ impl ContainerInfo<'_> {
         [self.entrypoint, self.cmd].concat().join(" ")
     }
 
-    /// A tag: text, or a template of Go.
+    /// Renders a log tag, which is plain text or a Go template.
     ///
     /// # Errors
     /// The template cannot be parsed, or refers to an unknown field.
@@ -50,7 +50,7 @@ impl ContainerInfo<'_> {
             "ContainerID": self.id, "ContainerName": format!("/{}", self.name), "ContainerEntrypoint": entrypoint,
             "ContainerArgs": arguments, "ContainerImageID": self.image_id, "ContainerImageName": self.image,
             "ContainerCreated": self.created.to_string(), "ContainerEnv": self.env, "ContainerLabels": self.labels,
-            // What scripts that read such tags look for.
+            // Scripts that parse these tags expect `docker`.
             "DaemonName": "docker",
         });
         let filled = template::compile_verbatim(text).and_then(|template| template.render(&facts));
@@ -80,9 +80,9 @@ pub(super) fn take_attribute_options(
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let mut chosen = BTreeMap::new();
     for (names, pattern, all) in [("labels", "labels-regex", labels), ("env", "env-regex", &variables)] {
-        let named: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
+        let listed: Vec<&str> = options.take(names).into_iter().flat_map(|names| names.split(',')).collect();
         let pattern = options.take_parsed(pattern, |pattern| Regex::new(pattern).ok())?;
-        let is_chosen = |name: &str| named.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
+        let is_chosen = |name: &str| listed.contains(&name) || pattern.as_ref().is_some_and(|it| it.is_match(name));
         let found = all.iter().filter(|(name, _)| is_chosen(name));
         chosen.extend(found.map(|(name, value)| (name.clone(), value.clone())));
     }
@@ -98,25 +98,25 @@ pub(crate) mod tests {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
-    /// Calls `look` with a sample container named `web`.
-    pub(crate) fn with_subject<T>(look: impl FnOnce(ContainerInfo<'_>) -> T) -> T {
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        look(ContainerInfo {
+    /// Calls `check` with a sample container named `web`.
+    pub(crate) fn with_subject<T>(check: impl FnOnce(ContainerInfo<'_>) -> T) -> T {
+        let strings = |strings: &[&str]| strings.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        check(ContainerInfo {
             id: &"0123456789abcdef".repeat(4),
             name: "web",
             image: "nginx:1",
             image_id: &format!("sha256:{}", "fedcba9876543210".repeat(4)),
             created: "2026-01-02T03:04:05Z".parse().unwrap(),
-            entrypoint: &words(&["/entry"]),
-            cmd: &words(&["serve", "-v"]),
-            env: &words(&["STAGE=prod", "SECRET=x", "APP_ID=7"]),
+            entrypoint: &strings(&["/entry"]),
+            cmd: &strings(&["serve", "-v"]),
+            env: &strings(&["STAGE=prod", "SECRET=x", "APP_ID=7"]),
             labels: &map(&[("tier", "web"), ("com.x.team", "a"), ("com.y", "b")]),
             host: "node1",
         })
     }
 
     #[test]
-    fn labels_and_variables_are_chosen_by_name_and_by_pattern() {
+    fn log_attributes_select_labels_and_env_by_name_or_regex() {
         with_subject(|subject| {
             let chosen = |options: &[(&str, &str)]| {
                 log_attributes(&map(options), subject.labels, subject.env).map_err(|error| error.to_string())
@@ -131,7 +131,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_tag_says_what_dockers_says() {
+    fn log_tag_templates_render_like_docker() {
         with_subject(|subject| {
             for (template, expected) in [
                 ("plain", "plain"),

@@ -44,9 +44,9 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// A placeholder entry that reports `count` dropped lines.
-    pub(crate) fn dropped_lines_notice(time: Timestamp, count: u64, why: &str) -> Self {
+    pub(crate) fn dropped_lines_notice(time: Timestamp, count: u64, reason: &str) -> Self {
         let lines = if count == 1 { "line is" } else { "lines are" };
-        let line = format!("skep: {count} {lines} missing here: {why}\n").into_bytes();
+        let line = format!("skep: {count} {lines} missing here: {reason}\n").into_bytes();
         Self { time, stream: LogStream::Stderr, line, details: BTreeMap::new() }
     }
 }
@@ -55,15 +55,15 @@ impl LogEntry {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Format {
-    /// As docker's `json-file`.
+    /// Docker's `json-file` format.
     #[default]
     Json,
-    /// The short form.
+    /// Plain text: time, stream, `F` (full) or `P` (partial), and the line.
     Plain,
 }
 
 impl Format {
-    /// Appends an entry as one line. `attributes` are a JSON object, or nothing.
+    /// Appends an entry as one line. `attributes` is a JSON object, or empty.
     pub(crate) fn encode_entry(
         self,
         to: &mut Vec<u8>,
@@ -85,9 +85,9 @@ impl Format {
                 writeln!(to, ",\"time\":\"{time}\"}}").ok();
             }
             Self::Plain => {
-                let whole = text.strip_suffix(b"\n");
-                write!(to, "{time} {stream} {} ", if whole.is_some() { 'F' } else { 'P' }).ok();
-                to.extend_from_slice(whole.unwrap_or(text));
+                let full_line = text.strip_suffix(b"\n");
+                write!(to, "{time} {stream} {} ", if full_line.is_some() { 'F' } else { 'P' }).ok();
+                to.extend_from_slice(full_line.unwrap_or(text));
                 to.push(b'\n');
             }
         }
@@ -103,7 +103,7 @@ struct Json {
     attrs: BTreeMap<String, String>,
 }
 
-/// Reads a line of either form; `None` for one that is damaged.
+/// Parses a line in either format; `None` if it is corrupt.
 pub(crate) fn parse_log_line(line: &[u8]) -> Option<LogEntry> {
     // A power cut leaves zeros without a newline, and the next entry follows them.
     parse_entry(line).or_else(|| parse_entry(&line[memchr::memrchr(0, line)? + 1..]))
@@ -118,19 +118,19 @@ fn parse_entry(line: &[u8]) -> Option<LogEntry> {
 }
 
 fn parse_plain_line(line: &[u8]) -> Option<LogEntry> {
-    let mut words = line.strip_suffix(b"\n")?.splitn(4, |byte| *byte == b' ');
-    let time = std::str::from_utf8(words.next()?).ok()?.parse().ok()?;
-    let stream = match words.next()? {
+    let mut fields = line.strip_suffix(b"\n")?.splitn(4, |byte| *byte == b' ');
+    let time = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+    let stream = match fields.next()? {
         b"stdout" => LogStream::Stdout,
         b"stderr" => LogStream::Stderr,
         _ => return None,
     };
-    let end: &[u8] = match words.next()? {
+    let end: &[u8] = match fields.next()? {
         b"F" => b"\n",
         b"P" => b"",
         _ => return None,
     };
-    Some(LogEntry { time, stream, line: [words.next()?, end].concat(), details: BTreeMap::new() })
+    Some(LogEntry { time, stream, line: [fields.next()?, end].concat(), details: BTreeMap::new() })
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_are_as_others_write_them() {
+    fn log_entries_are_encoded_in_json_file_and_plain_formats() {
         let text = |line| String::from_utf8(line).unwrap();
         assert_eq!(
             text(written(Format::Json, b"a \"b\"\n", r#"{"tag":"x"}"#)),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_is_nothing() {
+    fn corrupt_log_lines_do_not_parse() {
         for line in ["", "\n", "{\"log\":\"a\n", "2026-01-02T03:04:05Z stdout F a", "2026 stdout F a\n", "x y\n"] {
             assert_eq!(parse_log_line(line.as_bytes()), None, "{line}");
         }
@@ -170,7 +170,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn what_is_written_is_read(text in "[^\n]{0,20}\n?") {
+        fn log_entries_round_trip_in_both_formats(text in "[^\n]{0,20}\n?") {
             for format in [Format::Json, Format::Plain] {
                 let line = written(format, text.as_bytes(), "");
                 prop_assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);

@@ -26,39 +26,39 @@ use crate::kernel::helper::Helper;
 /// A log file open for writing.
 #[derive(Debug)]
 pub(crate) struct LogFile {
-    kept: LogFileSettings,
+    settings: LogFileSettings,
     /// The JSON attributes added to every `json-file` entry; empty if there are none.
     attributes: String,
     file: Option<File>,
     /// The last known file size: another process may have truncated it.
     size: u64,
     record: Vec<u8>,
-    /// Entries that could not be written since the last one that was, and why.
+    /// The number of entries dropped since the last successful write.
     lost: u64,
-    why: String,
+    loss_reason: String,
     /// A pipe that closes when the process compressing the last rotated file exits.
     compressor: Option<io::PipeReader>,
-    /// Entries for the next file, which has to wait for that process.
-    held: Vec<LogEntry>,
+    /// Entries queued for the next file, which must wait for the compressor process.
+    queued: Vec<LogEntry>,
 }
 
 impl LogFile {
-    pub(crate) fn new(kept: LogFileSettings) -> Self {
-        let attributes = match kept.attributes.is_empty() {
+    pub(crate) fn new(settings: LogFileSettings) -> Self {
+        let attributes = match settings.attributes.is_empty() {
             true => String::new(),
-            false => serde_json::to_string(&kept.attributes).unwrap_or_default(),
+            false => serde_json::to_string(&settings.attributes).unwrap_or_default(),
         };
-        let (file, record, why) = (None, Vec::new(), String::new());
-        let (compressor, held) = (None, Vec::new());
-        let mut log = Self { kept, attributes, file, size: 0, record, lost: 0, why, compressor, held };
+        let (file, record, loss_reason) = (None, Vec::new(), String::new());
+        let (compressor, queued) = (None, Vec::new());
+        let mut log = Self { settings, attributes, file, size: 0, record, lost: 0, loss_reason, compressor, queued };
         log.ensure_file_open().ok();
         log
     }
 
-    /// Writes an entry, or holds it: a file that is full stays where it is until the one before it is compressed.
+    /// Writes an entry, or queues it: a full file cannot be rotated until the previous one is compressed.
     pub(crate) fn write(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) {
-        if !self.held.is_empty() || (self.is_full() && self.is_compressing()) {
-            return self.held.push(LogEntry { time, stream, line: text.to_vec(), details: BTreeMap::new() });
+        if !self.queued.is_empty() || (self.is_full() && self.is_compressing()) {
+            return self.queued.push(LogEntry { time, stream, line: text.to_vec(), details: BTreeMap::new() });
         }
         if self.is_full() {
             self.rotate();
@@ -68,7 +68,7 @@ impl LogFile {
 
     /// The compressor's pipe, if entries are held until it closes.
     pub(crate) fn blocking_compressor_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.compressor.as_ref().filter(|_| !self.held.is_empty()).map(AsFd::as_fd)
+        self.compressor.as_ref().filter(|_| !self.queued.is_empty()).map(AsFd::as_fd)
     }
 
     /// Waits for the compressor to exit and writes the held entries.
@@ -76,21 +76,21 @@ impl LogFile {
         if let Some(mut compressor) = self.compressor.take() {
             compressor.read_to_end(&mut Vec::new()).ok();
         }
-        for LogEntry { time, stream, line, .. } in mem::take(&mut self.held) {
+        for LogEntry { time, stream, line, .. } in mem::take(&mut self.queued) {
             self.write(time, stream, &line);
         }
     }
 
-    /// Called when the container has exited: writes the held entries, into the full file once `patience` has passed,
-    /// and frees the write buffer.
-    pub(crate) fn flush_at_exit(&mut self, patience: Duration) {
-        let end = Instant::now() + patience;
+    /// Called when the container has exited: writes the queued entries, into the full file once `timeout` has passed, and frees the write
+    /// buffer.
+    pub(crate) fn flush_at_exit(&mut self, timeout: Duration) {
+        let end = Instant::now() + timeout;
         while let Some(compressor) = self.blocking_compressor_fd()
             && has_process_exited(compressor, end.saturating_duration_since(Instant::now()))
         {
             self.resume_after_compression();
         }
-        for LogEntry { time, stream, line, .. } in mem::take(&mut self.held) {
+        for LogEntry { time, stream, line, .. } in mem::take(&mut self.queued) {
             self.write_or_count_lost(time, stream, &line);
         }
         self.record = Vec::new();
@@ -99,7 +99,7 @@ impl LogFile {
     fn write_or_count_lost(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) {
         let written = self.ensure_file_open().and_then(|()| {
             if self.lost > 0 {
-                let missing = LogEntry::dropped_lines_notice(time, self.lost, &self.why);
+                let missing = LogEntry::dropped_lines_notice(time, self.lost, &self.loss_reason);
                 self.append_entry(time, missing.stream, &missing.line)?;
                 self.lost = 0;
             }
@@ -107,7 +107,7 @@ impl LogFile {
         });
         if let Err(error) = written {
             self.lost += 1;
-            self.why = error.to_string();
+            self.loss_reason = error.to_string();
         }
     }
 
@@ -115,7 +115,7 @@ impl LogFile {
         if self.file.is_some() {
             return Ok(());
         }
-        let mut file = File::options().create(true).read(true).append(true).mode(0o640).open(&self.kept.path)?;
+        let mut file = File::options().create(true).read(true).append(true).mode(0o640).open(&self.settings.path)?;
         self.size = file.metadata()?.len();
         let mut last = [b'\n'];
         if self.size > 0 {
@@ -130,7 +130,7 @@ impl LogFile {
 
     fn append_entry(&mut self, time: Timestamp, stream: LogStream, text: &[u8]) -> io::Result<()> {
         self.record.clear();
-        self.kept.format.encode_entry(&mut self.record, time, stream, text, &self.attributes);
+        self.settings.format.encode_entry(&mut self.record, time, stream, text, &self.attributes);
         if let Some(file) = &self.file {
             append_all_or_nothing(file, &self.record)?;
             self.size += self.record.len() as u64;
@@ -139,22 +139,22 @@ impl LogFile {
     }
 
     fn is_full(&mut self) -> bool {
-        let Some(limit) = self.kept.max_size.filter(|limit| self.size >= *limit) else { return false };
+        let Some(limit) = self.settings.max_size.filter(|limit| self.size >= *limit) else { return false };
         if let Some(Ok(status)) = self.file.as_ref().map(File::metadata) {
             self.size = status.len();
         }
         self.size >= limit
     }
 
-    /// Whether the last file that was rotated has to stay where it is: it is renamed once it is compressed.
+    /// Whether the last rotated file is still being compressed, and so must not be renamed yet.
     fn is_compressing(&self) -> bool {
         self.compressor.as_ref().is_some_and(|compressor| !has_process_exited(compressor.as_fd(), Duration::ZERO))
     }
 
     fn rotate(&mut self) {
-        // Nothing is full while there is no file: where none can be made, each line would rotate those that are left.
+        // Reset the size now: if no new file can be created, each line would otherwise rotate the remaining files again.
         (self.file, self.size, self.compressor) = (None, 0, None);
-        let LogFileSettings { path, max_files, compress, .. } = &self.kept;
+        let LogFileSettings { path, max_files, compress, .. } = &self.settings;
         if *max_files <= 1 {
             fs::remove_file(path).ok();
             return;
@@ -205,9 +205,9 @@ fn append_all_or_nothing(mut file: &File, record: &[u8]) -> io::Result<()> {
 }
 
 /// Whether a process exits within the timeout, detected by EOF on its otherwise unused output pipe.
-fn has_process_exited(output: BorrowedFd<'_>, patience: Duration) -> bool {
+fn has_process_exited(output: BorrowedFd<'_>, limit: Duration) -> bool {
     let mut fds = [PollFd::new(output, PollFlags::empty())];
-    let timeout = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
+    let timeout = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
     poll(&mut fds, timeout).is_ok_and(|count| count > 0)
 }
 
@@ -236,7 +236,7 @@ pub(crate) fn compress_rotated_file(path: &Path) -> io::Result<()> {
         let file = File::options().create(true).write(true).truncate(true).mode(0o640).open(&half)?;
         let mut writer = GzBuilder::new().comment(file_fingerprint(&status)).write(file, Compression::default());
         io::copy(&mut source, &mut writer)?;
-        // Before the other one goes: after a power cut, there would be neither.
+        // Sync the compressed file before deleting the original, or a power cut could lose both.
         writer.finish()?.sync_all()?;
         // It may be another file by now, if the rotating process was killed and restarted.
         match fs::metadata(path)?.ino() == status.ino() {
@@ -263,7 +263,7 @@ mod tests {
         LogFile::new(LogFileSettings { path, max_size: Some(max_size), max_files, ..LogFileSettings::default() })
     }
 
-    fn say(log: &mut LogFile, text: &str) {
+    fn write_line(log: &mut LogFile, text: &str) {
         log.write("2026-01-02T03:04:05Z".parse().unwrap(), LogStream::Stdout, format!("{text}\n").as_bytes());
     }
 
@@ -283,92 +283,92 @@ mod tests {
     }
 
     #[test]
-    fn rotation_keeps_so_many_files() {
+    fn log_rotation_keeps_max_files() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = log(&directory, 100, 3);
-        (0..20).for_each(|index| say(&mut log, &format!("line {index}")));
+        (0..20).for_each(|index| write_line(&mut log, &format!("line {index}")));
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2"]);
         assert_eq!(lines(&directory.path().join("x.log")).last().unwrap(), "line 19\n");
-        // One that was compressed goes the same way.
+        // A compressed file is rotated in the same way.
         compress_rotated_file(&directory.path().join("x.log.1")).unwrap();
         assert_eq!(names_in(&directory), ["x.log", "x.log.1.gz", "x.log.2"]);
-        (0..2).for_each(|index| say(&mut log, &format!("line {index}")));
+        (0..2).for_each(|index| write_line(&mut log, &format!("line {index}")));
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2.gz"]);
     }
 
     #[test]
-    fn one_file_begins_anew_and_one_that_was_emptied_is_not_full() {
+    fn single_log_file_restarts_when_full_and_notices_truncation() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = log(&directory, 1, 1);
-        ["one", "two"].into_iter().for_each(|text| say(&mut log, text));
-        assert_eq!(lines(&log.kept.path), ["two\n"]);
-        log.kept.max_size = Some(100);
-        say(&mut log, "three");
-        File::options().write(true).open(&log.kept.path).unwrap().set_len(0).unwrap();
-        ["four", "five"].into_iter().for_each(|text| say(&mut log, text));
-        assert_eq!(lines(&log.kept.path), ["four\n", "five\n"]);
+        ["one", "two"].into_iter().for_each(|text| write_line(&mut log, text));
+        assert_eq!(lines(&log.settings.path), ["two\n"]);
+        log.settings.max_size = Some(100);
+        write_line(&mut log, "three");
+        File::options().write(true).open(&log.settings.path).unwrap().set_len(0).unwrap();
+        ["four", "five"].into_iter().for_each(|text| write_line(&mut log, text));
+        assert_eq!(lines(&log.settings.path), ["four\n", "five\n"]);
     }
 
     #[test]
-    fn where_no_new_file_can_be_made_the_others_stay() {
+    fn rotated_logs_survive_when_new_log_file_cannot_be_created() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = log(&directory, 1, 2);
-        say(&mut log, "one");
+        write_line(&mut log, "one");
         log.rotate();
-        fs::create_dir(&log.kept.path).unwrap();
-        (0..3).for_each(|_| say(&mut log, "lost"));
+        fs::create_dir(&log.settings.path).unwrap();
+        (0..3).for_each(|_| write_line(&mut log, "lost"));
         assert_eq!(lines(&directory.path().join("x.log.1")), ["one\n"]);
-        fs::remove_dir(&log.kept.path).unwrap();
-        say(&mut log, "two");
-        let lines = lines(&log.kept.path);
+        fs::remove_dir(&log.settings.path).unwrap();
+        write_line(&mut log, "two");
+        let lines = lines(&log.settings.path);
         assert!(lines[0].starts_with("skep: 3 lines are missing here: Is a directory"), "{lines:?}");
         assert_eq!(lines[1..], ["two\n"]);
     }
 
     #[test]
-    fn what_comes_while_a_file_is_compressed_is_held() {
+    fn log_entries_are_queued_while_rotated_file_is_compressed() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = log(&directory, 1, 9);
         let (reader, writer) = io::pipe().unwrap();
         log.compressor = Some(OwnedFd::from(reader).into());
-        ["one", "two", "three"].into_iter().for_each(|text| say(&mut log, text));
+        ["one", "two", "three"].into_iter().for_each(|text| write_line(&mut log, text));
         assert!(log.blocking_compressor_fd().is_some());
         assert_eq!(names_in(&directory), ["x.log"]);
         drop(writer);
         log.resume_after_compression();
         assert!(log.blocking_compressor_fd().is_none());
         assert_eq!(names_in(&directory), ["x.log", "x.log.1", "x.log.2"]);
-        assert_eq!(lines(&log.kept.path), ["three\n"]);
-        // The container ends before that process.
+        assert_eq!(lines(&log.settings.path), ["three\n"]);
+        // The container exits before the compressor does.
         let (reader, _writer) = io::pipe().unwrap();
         log.compressor = Some(OwnedFd::from(reader).into());
-        say(&mut log, "four");
+        write_line(&mut log, "four");
         log.flush_at_exit(Duration::ZERO);
         assert!(log.blocking_compressor_fd().is_none());
-        assert_eq!(lines(&log.kept.path), ["three\n", "four\n"]);
+        assert_eq!(lines(&log.settings.path), ["three\n", "four\n"]);
     }
 
     #[test]
-    fn a_torn_line_takes_no_other_with_it() {
+    fn torn_log_line_does_not_corrupt_the_next_entry() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("x.log"), "{\"log\":\"to").unwrap();
         let mut log = log(&directory, 1000, 1);
-        say(&mut log, "whole");
-        let text = fs::read_to_string(&log.kept.path).unwrap();
+        write_line(&mut log, "whole");
+        let text = fs::read_to_string(&log.settings.path).unwrap();
         let (torn, rest) = text.split_once('\n').unwrap();
         assert_eq!(torn, "{\"log\":\"to");
         assert_eq!(entry::parse_log_line(rest.as_bytes()).unwrap().line, b"whole\n");
     }
 
     #[test]
-    fn what_could_not_be_written_is_said() {
+    fn lines_lost_to_write_errors_are_reported_in_the_log() {
         let directory = tempfile::tempdir().unwrap();
         let mut log = log(&directory, 1000, 1);
         let file = log.file.replace(File::options().write(true).open("/dev/full").unwrap());
-        (0..3).for_each(|_| say(&mut log, "lost"));
+        (0..3).for_each(|_| write_line(&mut log, "lost"));
         log.file = file;
-        say(&mut log, "there");
-        let lines = lines(&log.kept.path);
+        write_line(&mut log, "there");
+        let lines = lines(&log.settings.path);
         assert!(lines[0].starts_with("skep: 3 lines are missing here: No space left"), "{lines:?}");
         assert_eq!(lines[1..], ["there\n"]);
     }

@@ -56,9 +56,9 @@ impl LineSplitter {
     pub(crate) fn feed_output(&mut self, stream: LogStream, mut bytes: &[u8], mut each: impl FnMut(&[u8])) {
         let partial = &mut self.partial[stream as usize];
         while !bytes.is_empty() {
-            let room = LINE_MAX - partial.len();
-            let end = bytes.iter().take(room).position(|byte| *byte == b'\n').map(|index| index + 1);
-            let (part, rest) = bytes.split_at(end.unwrap_or(bytes.len().min(room)));
+            let capacity = LINE_MAX - partial.len();
+            let end = bytes.iter().take(capacity).position(|byte| *byte == b'\n').map(|index| index + 1);
+            let (part, rest) = bytes.split_at(end.unwrap_or(bytes.len().min(capacity)));
             bytes = rest;
             if end.is_none() && partial.len() + part.len() < LINE_MAX {
                 partial.extend_from_slice(part);
@@ -88,27 +88,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_whole_however_they_come() {
-        let (mut lines, mut seen) = (LineSplitter::default(), Vec::new());
+    fn log_lines_are_reassembled_across_chunks() {
+        let (mut lines, mut emitted) = (LineSplitter::default(), Vec::new());
         for (stream, bytes) in [
             (LogStream::Stdout, b"one\ntw".as_slice()),
             (LogStream::Stderr, b"er\xffr\n"),
             (LogStream::Stdout, b"o\nrest"),
         ] {
-            lines.feed_output(stream, bytes, |line| seen.push((stream, line.to_vec())));
+            lines.feed_output(stream, bytes, |line| emitted.push((stream, line.to_vec())));
         }
-        lines.flush_partial_lines(|stream, line| seen.push((stream, line.to_vec())));
+        lines.flush_partial_lines(|stream, line| emitted.push((stream, line.to_vec())));
         let expected = [
             (LogStream::Stdout, b"one\n".to_vec()),
             (LogStream::Stderr, b"er\xffr\n".to_vec()),
             (LogStream::Stdout, b"two\n".to_vec()),
             (LogStream::Stdout, b"rest".to_vec()),
         ];
-        assert_eq!(seen, expected);
+        assert_eq!(emitted, expected);
     }
 
     #[test]
-    fn a_line_without_end_is_cut() {
+    fn overlong_log_line_is_split_at_the_limit() {
         let (mut lines, mut lengths) = (LineSplitter::default(), Vec::new());
         for bytes in [vec![b'x'; LINE_MAX + 10], b"\n".to_vec()] {
             lines.feed_output(LogStream::Stdout, &bytes, |line| lengths.push(line.len()));

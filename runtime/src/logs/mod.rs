@@ -6,7 +6,7 @@
 //!                        └────────→ remote   `syslog`, `journald`, `fluentd`, `gelf`
 //! ```
 //!
-//! The process in between may wait for a disk or for another machine; the shim waits for neither.
+//! The intermediate process may block on a disk or on a remote host; the shim blocks on neither.
 //!
 //! | what | file |
 //! |---|---|

@@ -10,15 +10,15 @@ use crate::error::{Error, Result};
 #[derive(Debug)]
 pub(crate) struct Options<'a> {
     pub(super) driver: &'a str,
-    left: BTreeMap<&'a str, &'a str>,
+    remaining: BTreeMap<&'a str, &'a str>,
     /// Invalid options are ignored.
     is_forgiving: bool,
 }
 
 impl<'a> Options<'a> {
     pub(super) fn new(driver: &'a str, options: &'a BTreeMap<String, String>) -> Self {
-        let left = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        Self { driver, left, is_forgiving: false }
+        let remaining = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        Self { driver, remaining, is_forgiving: false }
     }
 
     /// Makes [`Self::fail_unless_lenient`] only log errors: the container already exists, and an earlier release accepted its
@@ -41,21 +41,21 @@ impl<'a> Options<'a> {
 
     /// Consumes a string option.
     pub(super) fn take(&mut self, name: &str) -> Option<&'a str> {
-        self.left.remove(name).filter(|value| !value.is_empty())
+        self.remaining.remove(name).filter(|value| !value.is_empty())
     }
 
     /// Whether the option has exactly this value; if so, it is consumed.
     pub(super) fn take_if_equal(&mut self, name: &str, value: &str) -> bool {
-        let says = self.left.get(name) == Some(&value);
-        if says {
-            self.left.remove(name);
+        let is_equal = self.remaining.get(name) == Some(&value);
+        if is_equal {
+            self.remaining.remove(name);
         }
-        says
+        is_equal
     }
 
-    /// Whether an option is there, whatever it says.
+    /// Consumes an option and returns whether it was present, regardless of its value.
     pub(super) fn take_is_present(&mut self, name: &str) -> bool {
-        self.left.remove(name).is_some()
+        self.remaining.remove(name).is_some()
     }
 
     /// Consumes an option and parses it with `read`.
@@ -93,7 +93,7 @@ impl<'a> Options<'a> {
         })
     }
 
-    /// A duration, milliseconds.
+    /// Consumes a duration option, in milliseconds.
     ///
     /// # Errors
     /// As of [`Self::take_parsed`].
@@ -103,7 +103,7 @@ impl<'a> Options<'a> {
         })
     }
 
-    /// A whole number.
+    /// Consumes an integer option.
     ///
     /// # Errors
     /// As of [`Self::take_parsed`].
@@ -116,11 +116,11 @@ impl<'a> Options<'a> {
     /// # Errors
     /// An option was not consumed.
     pub(super) fn reject_unknown_options(self) -> Result<()> {
-        match self.left.first_key_value() {
+        match self.remaining.first_key_value() {
             None => Ok(()),
             Some((name, _)) => {
-                let words = format!("unknown log opt '{name}' for {} log driver", self.driver);
-                self.fail_unless_lenient(Error::InvalidConfig(words))
+                let message = format!("unknown log opt '{name}' for {} log driver", self.driver);
+                self.fail_unless_lenient(Error::InvalidConfig(message))
             }
         }
     }

@@ -19,7 +19,7 @@ const BLOCK: u64 = 64 << 10;
 #[derive(Debug, Clone)]
 pub(super) struct LogSegment {
     file: Arc<File>,
-    /// Bytes that were in it when it was opened.
+    /// The file's length when it was opened.
     length: u64,
     /// For a compressed file, the fingerprint of the original.
     source: Option<String>,
@@ -61,13 +61,13 @@ impl LogSegment {
     /// # Errors
     /// A file cannot be read.
     pub(super) fn is_same_file(&self, other: &Self) -> io::Result<bool> {
-        let (own, others) = (self.file.metadata()?, other.file.metadata()?);
+        let (this_status, other_status) = (self.file.metadata()?, other.file.metadata()?);
         Ok(match (&self.source, &other.source) {
             // The inode of an open file is not reused, and a file that is still written to has no stable fingerprint
             // yet.
-            (None, None) => own.ino() == others.ino(),
-            (Some(source), None) => *source == file_fingerprint(&others),
-            (None, Some(source)) => *source == file_fingerprint(&own),
+            (None, None) => this_status.ino() == other_status.ino(),
+            (Some(source), None) => *source == file_fingerprint(&other_status),
+            (None, Some(source)) => *source == file_fingerprint(&this_status),
             (Some(one), Some(other)) => one == other,
         })
     }
@@ -78,48 +78,52 @@ impl LogSegment {
         self.file.metadata().is_ok_and(|status| status.mtime() < time.as_second() - 1)
     }
 
-    /// The offset at which the last `left` matching lines begin, or all if there are fewer. `left` is reduced by the
+    /// The offset at which the last `remaining` matching lines begin, or all if there are fewer. `remaining` is reduced by the
     /// number found.
     ///
     /// # Errors
     /// The file cannot be read.
     pub(super) fn find_tail_start(
         &self,
-        left: &mut usize,
-        mut look: impl FnMut(&[u8]) -> TailMatch,
+        remaining: &mut usize,
+        mut classify: impl FnMut(&[u8]) -> TailMatch,
     ) -> io::Result<u64> {
         if self.source.is_some() {
-            self.find_tail_forwards(left, &mut look)
+            self.find_tail_forwards(remaining, &mut classify)
         } else {
-            self.find_tail_backwards(left, &mut look)
+            self.find_tail_backwards(remaining, &mut classify)
         }
     }
 
-    /// From the end, block by block.
-    fn find_tail_backwards(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
+    /// Scans from the end of the file, block by block.
+    fn find_tail_backwards(
+        &self,
+        remaining: &mut usize,
+        classify: &mut dyn FnMut(&[u8]) -> TailMatch,
+    ) -> io::Result<u64> {
         let mut position = self.file.metadata()?.len().min(self.length);
         let mut start = position;
-        // What is between the position and the first line that was looked at.
+        // The bytes between `position` and the earliest line scanned so far.
         let mut rest = Vec::new();
-        while *left > 0 && position > 0 {
+        while *remaining > 0 && position > 0 {
             let size = position.min(BLOCK);
             position -= size;
             let mut block = vec![0; size as usize];
             self.file.read_exact_at(&mut block, position)?;
             block.append(&mut rest);
             let mut end = block.len();
-            while *left > 0 && end > 0 {
-                let begin = block[..end - 1].iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
-                let Some(begin) = begin.or((position == 0).then_some(0)) else { break };
-                match look(&block[begin..end]) {
+            while *remaining > 0 && end > 0 {
+                let line_start = block[..end - 1].iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
+                let Some(line_start) = line_start.or((position == 0).then_some(0)) else { break };
+                match classify(&block[line_start..end]) {
                     TailMatch::Counts => {
-                        *left -= 1;
-                        start = position + begin as u64;
+                        *remaining -= 1;
+                        start = position + line_start as u64;
                     }
                     TailMatch::Passes => {}
-                    TailMatch::Ends => *left = 0,
+                    TailMatch::Ends => *remaining = 0,
                 }
-                end = begin;
+                end = line_start;
             }
             block.truncate(end);
             rest = block;
@@ -127,25 +131,29 @@ impl LogSegment {
         Ok(start)
     }
 
-    /// From the beginning: there is no other way through a compressed file.
-    fn find_tail_forwards(&self, left: &mut usize, look: &mut dyn FnMut(&[u8]) -> TailMatch) -> io::Result<u64> {
+    /// Scans from the start of the file, the only way to read a compressed one.
+    fn find_tail_forwards(
+        &self,
+        remaining: &mut usize,
+        classify: &mut dyn FnMut(&[u8]) -> TailMatch,
+    ) -> io::Result<u64> {
         (&*self.file).rewind()?;
         let mut lines = BufReader::new(Inflated(MultiGzDecoder::new(&*self.file)));
         let (mut starts, mut position, mut line) = (VecDeque::new(), 0, Vec::new());
         let mut ended = false;
-        while *left > 0 && lines.read_until(b'\n', &mut line)? > 0 {
-            match look(&line) {
+        while *remaining > 0 && lines.read_until(b'\n', &mut line)? > 0 {
+            match classify(&line) {
                 TailMatch::Counts => starts.push_back(position),
                 TailMatch::Passes => {}
                 TailMatch::Ends => (starts, ended) = (VecDeque::new(), true),
             }
-            if starts.len() > *left {
+            if starts.len() > *remaining {
                 starts.pop_front();
             }
             position += line.len() as u64;
             line.clear();
         }
-        *left = if ended { 0 } else { *left - starts.len() };
+        *remaining = if ended { 0 } else { *remaining - starts.len() };
         Ok(starts.front().copied().unwrap_or(position))
     }
 
@@ -236,7 +244,7 @@ impl SegmentReader {
         }
     }
 
-    /// Adds to `line` until it is whole, or there is no more.
+    /// Appends to `line` until a newline or the end of the file.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -259,8 +267,8 @@ impl SegmentReader {
         if length >= position {
             return Ok(false);
         }
-        let whole = position - partial as u64;
-        text.seek(SeekFrom::Start(if length >= whole { whole } else { 0 }))?;
+        let line_start = position - partial as u64;
+        text.seek(SeekFrom::Start(if length >= line_start { line_start } else { 0 }))?;
         Ok(true)
     }
 }
@@ -273,8 +281,8 @@ mod tests {
     use super::*;
     use crate::logs::file::compress_rotated_file;
 
-    /// The text after the last `left` lines with an `x` begin, and how many are missing.
-    fn last(text: &str, mut left: usize, is_compressed: bool) -> (String, usize) {
+    /// The text from the start of the last `remaining` lines with an `x`, and how many such lines are missing.
+    fn last(text: &str, mut remaining: usize, is_compressed: bool) -> (String, usize) {
         let directory = tempfile::tempdir().unwrap();
         let (plain, compressed) = (directory.path().join("a.1"), directory.path().join("a.1.gz"));
         std::fs::write(&plain, text).unwrap();
@@ -285,13 +293,13 @@ mod tests {
         let part = LogSegment::open(&plain, Some(&compressed)).unwrap().unwrap();
         assert!(part.is_same_file(&before).unwrap() && before.is_same_file(&part).unwrap());
         assert_eq!(part.source.is_some(), is_compressed);
-        let look = |line: &[u8]| match line {
+        let classify = |line: &[u8]| match line {
             b"end\n" => TailMatch::Ends,
             line if line.contains(&b'x') => TailMatch::Counts,
             _ => TailMatch::Passes,
         };
-        let start = part.find_tail_start(&mut left, look).unwrap();
-        (text_from(&part, start), left)
+        let start = part.find_tail_start(&mut remaining, classify).unwrap();
+        (text_from(&part, start), remaining)
     }
 
     fn text_from(part: &LogSegment, start: u64) -> String {
@@ -301,10 +309,10 @@ mod tests {
     }
 
     #[test]
-    fn the_last_lines_are_found_from_the_end() {
+    fn log_tail_is_found_in_plain_and_compressed_files() {
         let long = format!("x first\n{}\nx last\n", "x".repeat(3 * BLOCK as usize));
         for is_compressed in [false, true] {
-            let last = |text: &str, left| last(text, left, is_compressed);
+            let last = |text: &str, count| last(text, count, is_compressed);
             assert_eq!(last("x1\nx2\no\nx3\no\n", 2), ("x2\no\nx3\no\n".to_owned(), 0));
             assert_eq!(last("x1\no\n", 5), ("x1\no\n".to_owned(), 4));
             assert_eq!(last("x1\nend\nx2\n", 5), ("x2\n".to_owned(), 0));
@@ -317,26 +325,26 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_read_as_far_as_it_goes() {
+    fn corrupt_compressed_log_is_read_up_to_the_damage() {
         let directory = tempfile::tempdir().unwrap();
         let (plain, compressed) = (directory.path().join("a.1"), directory.path().join("a.1.gz"));
         let lines: String = (0..1000).map(|number| format!("{number}\n")).collect();
         std::fs::write(&plain, &lines).unwrap();
         compress_rotated_file(&plain).unwrap();
-        let whole = std::fs::read(&compressed).unwrap();
-        let zeros = vec![0; whole.len()];
-        for (content, is_all_there) in [
-            (&whole[..whole.len() - 1], true),
-            (&whole[..whole.len() / 2], false),
-            (&whole[..5], false),
-            (&whole[..0], false),
+        let intact = std::fs::read(&compressed).unwrap();
+        let zeros = vec![0; intact.len()];
+        for (content, is_complete) in [
+            (&intact[..intact.len() - 1], true),
+            (&intact[..intact.len() / 2], false),
+            (&intact[..5], false),
+            (&intact[..0], false),
             (&zeros[..], false),
         ] {
             std::fs::write(&compressed, content).unwrap();
             let part = LogSegment::open(&plain, Some(&compressed)).unwrap().unwrap();
             let text = text_from(&part, part.find_tail_start(&mut 2000, |_| TailMatch::Counts).unwrap());
             assert!(lines.starts_with(&text));
-            assert_eq!(text == lines, is_all_there, "{} bytes", content.len());
+            assert_eq!(text == lines, is_complete, "{} bytes", content.len());
         }
     }
 
@@ -351,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_later_is_for_followers() {
+    fn log_lines_written_after_open_are_read_only_when_following() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "one\ntwo\n").unwrap();
         let part = LogSegment::open(file.path(), None).unwrap().unwrap();
@@ -364,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gets_the_inode_of_another_is_not_that_one() {
+    fn new_log_file_reusing_an_inode_is_not_mistaken_for_the_rotated_one() {
         let directory = tempfile::tempdir().unwrap();
         let (plain, compressed) = (directory.path().join("a.1"), directory.path().join("a.1.gz"));
         std::fs::write(&plain, "one").unwrap();
@@ -378,12 +386,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn from_the_end_as_from_the_beginning(
+        fn backward_and_forward_log_tail_scans_agree(
             lines in proptest::collection::vec("[xo]{0,3}", 0..20), left in 0_usize..8,
         ) {
             let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
             let expected = last(&text, left, true);
-            // What passes at the very end is shown by neither, and is not asked for.
+            // Skip cases with an empty tail: neither scan's trailing non-matching lines would be shown.
             prop_assume!(left > 0 && lines.iter().any(|line| line.contains('x')));
             prop_assert_eq!(last(&text, left, false), expected);
         }

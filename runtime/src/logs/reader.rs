@@ -1,11 +1,10 @@
 //! Reading a container's log while it is written.
 //!
-//! Called by `cli` and by the swarm's executor. Follows rotation: a file that is rotated away is read to its end, then all
-//! that came after it. With a tail, only what is asked for is read, and it is looked for from the end.
+//! Called by `cli` and by the swarm's executor. Follows rotation: a rotated file is read to its end, then all newer files. With a tail,
+//! only the requested lines are read, and they are searched for from the end.
 //!
-//! A reader is read by [`Follow::try_next`], which never waits, or as an iterator, which does. It may be dropped at
-//! any time, and holds one inotify(7) instance while it follows; where too many do, or the user has none
-//! left, it looks again every second.
+//! Read with [`Follow::try_next`], which never blocks, or as an iterator, which does. A reader may be dropped at any time, and holds one
+//! inotify(7) instance while it follows. If there are too many followers, or the user has no instances left, it polls every second.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -21,7 +20,7 @@ use crate::follow::{Follow, Read};
 use crate::runtime::Runtime;
 use crate::watch::Watch;
 
-/// What part of a log is asked for.
+/// The requested part of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
     /// Follow new output until the container exits.
@@ -56,13 +55,13 @@ pub struct LogReader {
     options: LogOptions,
     /// The next entry: how many are read ahead is up to the caller.
     ready: Option<LogEntry>,
-    /// Files that are still to be read, oldest first, and from where.
+    /// The files still to be read, oldest first, each with its start offset.
     waiting: VecDeque<(LogSegment, u64)>,
     /// The current reader and its file.
     text: Option<(SegmentReader, LogSegment)>,
     partial: Vec<u8>,
     watch: Option<Watch>,
-    /// The container does not write any more.
+    /// The container has stopped writing.
     ended: bool,
 }
 
@@ -121,18 +120,18 @@ impl LogReader {
 
     /// Skips to the requested tail lines.
     fn seek_to_tail(&mut self) -> Result<()> {
-        let Some(mut left) = self.options.tail else { return Ok(()) };
-        let mut kept = VecDeque::new();
+        let Some(mut remaining) = self.options.tail else { return Ok(()) };
+        let mut selected = VecDeque::new();
         while let Some((part, _)) = self.waiting.pop_back() {
             let start = part
-                .find_tail_start(&mut left, |line| classify_tail_line(&self.options, line))
+                .find_tail_start(&mut remaining, |line| classify_tail_line(&self.options, line))
                 .map_err(self.log_read_error())?;
-            kept.push_front((part, start));
-            if left == 0 {
+            selected.push_front((part, start));
+            if remaining == 0 {
                 break;
             }
         }
-        self.waiting = kept;
+        self.waiting = selected;
         Ok(())
     }
 
@@ -146,7 +145,7 @@ impl LogReader {
         Ok(())
     }
 
-    /// Reads on in the open file; true at its end.
+    /// Continues reading the open file; returns true at its end.
     fn read_current_segment(&mut self) -> Result<bool> {
         let Some((text, _)) = self.text.as_mut() else { return Ok(true) };
         while self.ready.is_none() {
@@ -157,7 +156,7 @@ impl LogReader {
             if !self.partial.ends_with(b"\n") {
                 continue;
             }
-            // A line that was torn is skipped.
+            // Skip torn lines.
             self.ready = entry::parse_log_line(&self.partial).filter(|entry| matches_filter(&self.options, entry));
             self.partial.clear();
         }
@@ -175,11 +174,11 @@ impl LogReader {
             return Ok(());
         }
         self.open_newer_files()?;
-        // First what this one got before it was rotated.
+        // First read what was appended to the current file before it was rotated.
         self.read_queued_segments()
     }
 
-    /// Whether more may come: the shim says that the container has ended before the log has all of its output.
+    /// Whether more output may come: the shim records the container's exit before the log has all its output.
     fn has_live_writer(&self) -> bool {
         let state = self.runtime.load_container_state(&self.id).ok().flatten().unwrap_or_default();
         state.shim.is_some_and(|shim| shim.is_alive())
@@ -205,11 +204,11 @@ impl Follow for LogReader {
             if !self.options.follow || self.ended || self.is_past_until_time() {
                 return Ok(LogRead::End);
             }
-            // Before the look, so that a change after it shows.
+            // Discard notifications before reading, so that a change after the read is noticed.
             if let Some(watch) = &mut self.watch {
                 watch.discard_pending_events();
             }
-            // Asked first: what was written before the end is read after it.
+            // Check before reading, so that everything written before the writer exited is still read.
             let is_written = self.has_live_writer();
             self.read_appended_entries()?;
             if self.ready.is_some() {
@@ -273,7 +272,7 @@ mod tests {
     use crate::records::roots::Roots;
     use crate::records::state::{ContainerState, Status};
 
-    /// A container of which there are the records only.
+    /// A fake container that consists only of its records.
     struct Container {
         runtime: Runtime,
         id: String,
@@ -281,7 +280,7 @@ mod tests {
     }
 
     impl Container {
-        /// It has ended, and this very process stands for its shim.
+        /// An exited container, with the test process standing in for its shim.
         fn ended() -> Self {
             let directory = tempfile::tempdir().unwrap();
             let (root, run_root) = (directory.path().join("root"), directory.path().join("run"));
@@ -300,17 +299,17 @@ mod tests {
                 mounts: Vec::new(),
             };
             files::store_json_without_sync(&paths.config_file(), &record).unwrap();
-            container.is_minded_by(Some(process::current_process_id()));
+            container.set_shim(Some(process::current_process_id()));
             container
         }
 
-        fn is_minded_by(&self, shim: Option<ProcessId>) {
+        fn set_shim(&self, shim: Option<ProcessId>) {
             let boot_id = skep_common::procfs::boot_id();
             let state = ContainerState { status: Status::Exited, shim, boot_id, ..ContainerState::default() };
             files::store_json_without_sync(&self.runtime.container_paths(&self.id).state_file(), &state).unwrap();
         }
 
-        fn say(&self, text: &str) {
+        fn append_line(&self, text: &str) {
             let path = self.runtime.container_paths(&self.id).log();
             let mut file = File::options().create(true).append(true).open(path).unwrap();
             writeln!(file, "2026-01-02T03:04:05Z stdout F {text}").unwrap();
@@ -318,9 +317,9 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_gets_what_is_passed_on_after_the_end() {
+    fn log_follower_gets_lines_written_after_container_exit() {
         let container = Container::ended();
-        container.say("one");
+        container.append_line("one");
         let options = LogOptions { follow: true, ..LogOptions::default() };
         let mut reader = container.runtime.logs(&container.id, options).unwrap();
         let mut next = || match reader.try_next().unwrap() {
@@ -328,18 +327,18 @@ mod tests {
             other => format!("{other:?}"),
         };
         assert_eq!([next(), next()], ["one\n", "Pending"]);
-        container.say("two");
-        container.is_minded_by(None);
+        container.append_line("two");
+        container.set_shim(None);
         assert_eq!([next(), next()], ["two\n", "End"]);
     }
 
     #[test]
-    fn who_does_not_follow_gets_what_there_was() {
+    fn logs_without_follow_omit_lines_written_after_open() {
         let container = Container::ended();
-        ["one", "two"].into_iter().for_each(|text| container.say(text));
+        ["one", "two"].into_iter().for_each(|text| container.append_line(text));
         let options = LogOptions { tail: Some(1), ..LogOptions::default() };
         let reader = container.runtime.logs(&container.id, options).unwrap();
-        container.say("three");
+        container.append_line("three");
         let lines: Vec<Vec<u8>> = reader.map(|entry| entry.unwrap().line).collect();
         assert_eq!(lines, [b"two\n"]);
     }

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::records::config::{ContainerConfig, LogConfig, ResolvedConfig};
 use crate::records::roots::ContainerPaths;
 
-/// The log drivers there are, as `info` names them.
+/// The supported log drivers, as `info` lists them.
 pub const LOG_DRIVERS: [&str; 6] = ["fluentd", "gelf", "journald", "json-file", "local", "syslog"];
 
 /// The default size at which a file is rotated, in bytes.
@@ -51,7 +51,7 @@ pub(crate) struct LogSettings {
     pub(crate) remote: Option<Remote>,
 }
 
-/// How files are kept: the part of [`LogSettings`] that [`LogFile`](super::file::LogFile) works by.
+/// Log file settings: the part of [`LogSettings`] that [`LogFile`](super::file::LogFile) uses.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LogFileSettings {
     pub(crate) path: PathBuf,
@@ -94,8 +94,8 @@ pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> O
 
 /// Earlier releases stored every driver's log at the `json-file` path; an existing log continues there.
 fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
-    let (own, shared) = (paths.plain_log_file(), paths.log());
-    if !own.exists() && shared.exists() { shared } else { own }
+    let (plain, shared) = (paths.plain_log_file(), paths.log());
+    if !plain.exists() && shared.exists() { shared } else { plain }
 }
 
 /// Rejects an unknown log driver and unknown or invalid options. Does not contact the collector.
@@ -172,13 +172,13 @@ fn resolve_settings(mut options: Options<'_>, subject: ContainerInfo<'_>) -> Res
 fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
     let mode = options.take("mode").unwrap_or("blocking");
     let size = options.take_byte_size("max-buffer-size")?;
-    let words = match (mode, size) {
+    let message = match (mode, size) {
         ("non-blocking", size) => return Ok(Some(size.unwrap_or(DEFAULT_BUFFER_SIZE))),
         ("blocking", None) => return Ok(None),
         ("blocking", Some(_)) => "logger: max-buffer-size option is only supported with 'mode=non-blocking'".to_owned(),
         _ => format!("logger: logging mode not supported: {mode}"),
     };
-    options.fail_unless_lenient(Error::InvalidConfig(words)).map(|()| None)
+    options.fail_unless_lenient(Error::InvalidConfig(message)).map(|()| None)
 }
 
 /// Parses `max-size`, `max-file` and `compress`, whose names may have a prefix.
@@ -186,14 +186,14 @@ fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compresses: b
     let name = |name: &str| format!("{prefix}{name}");
     let is_endless = !compresses && options.take_if_equal(&name("max-size"), "-1");
     let size = if is_endless { None } else { options.take_byte_size(&name("max-size"))? };
-    let is_given = is_endless || size.is_some();
+    let has_max_size = is_endless || size.is_some();
     let count = options.take_parsed(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
-    let max_files = count.unwrap_or(if is_given && !compresses { 1 } else { DEFAULT_MAX_FILES });
+    let max_files = count.unwrap_or(if has_max_size && !compresses { 1 } else { DEFAULT_MAX_FILES });
     let compress = options.take_bool(&name("compress"))?;
     if compress == Some(true) && (max_files == 1 || is_endless) {
-        let words = "compress cannot be true when max-file is less than 2 or max-size is not set";
-        options.fail_unless_lenient(Error::InvalidConfig(words.to_owned()))?;
+        let message = "compress cannot be true when max-file is less than 2 or max-size is not set";
+        options.fail_unless_lenient(Error::InvalidConfig(message.to_owned()))?;
     }
     Ok(LogSettings {
         max_size: if is_endless { None } else { size.or(Some(DEFAULT_MAX_SIZE)) },
@@ -216,34 +216,40 @@ mod tests {
         LogConfig { driver: driver.to_owned(), options }
     }
 
-    fn read(driver: &str, given: &[(&str, &str)]) -> Result<LogSettings, String> {
-        let config = config(driver, given);
+    fn read(driver: &str, log_opts: &[(&str, &str)]) -> Result<LogSettings, String> {
+        let config = config(driver, log_opts);
         with_subject(|subject| resolve_settings(driver_options(&config), subject)).map_err(|error| error.to_string())
     }
 
-    /// Size, files, compressed.
-    fn kept(driver: &str, options: &[(&str, &str)]) -> (Option<u64>, u32, bool) {
+    /// The resolved maximum size, file count and compression flag.
+    fn rotation_settings(driver: &str, options: &[(&str, &str)]) -> (Option<u64>, u32, bool) {
         let settings = read(driver, options).unwrap();
         (settings.max_size, settings.max_files, settings.compress)
     }
 
     #[test]
-    fn no_log_grows_without_end_unless_somebody_says_so() {
-        assert_eq!(kept("", &[]), (Some(20 << 20), 5, false));
-        assert_eq!(kept("json-file", &[("max-size", "10m")]), (Some(10 << 20), 1, false));
-        assert_eq!(kept("json-file", &[("max-size", "10m"), ("max-file", "3")]), (Some(10 << 20), 3, false));
-        assert_eq!(kept("json-file", &[("max-file", "3"), ("compress", "true")]), (Some(20 << 20), 3, true));
-        assert_eq!(kept("json-file", &[("max-size", "-1")]), (None, 1, false));
-        assert_eq!(kept("local", &[]), (Some(20 << 20), 5, true));
-        assert_eq!(kept("local", &[("max-size", "1m")]), (Some(1 << 20), 5, true));
-        assert_eq!(kept("local", &[("max-file", "1")]), (Some(20 << 20), 1, false));
+    fn log_size_is_bounded_unless_max_size_is_unlimited() {
+        assert_eq!(rotation_settings("", &[]), (Some(20 << 20), 5, false));
+        assert_eq!(rotation_settings("json-file", &[("max-size", "10m")]), (Some(10 << 20), 1, false));
+        assert_eq!(
+            rotation_settings("json-file", &[("max-size", "10m"), ("max-file", "3")]),
+            (Some(10 << 20), 3, false)
+        );
+        assert_eq!(
+            rotation_settings("json-file", &[("max-file", "3"), ("compress", "true")]),
+            (Some(20 << 20), 3, true)
+        );
+        assert_eq!(rotation_settings("json-file", &[("max-size", "-1")]), (None, 1, false));
+        assert_eq!(rotation_settings("local", &[]), (Some(20 << 20), 5, true));
+        assert_eq!(rotation_settings("local", &[("max-size", "1m")]), (Some(1 << 20), 5, true));
+        assert_eq!(rotation_settings("local", &[("max-file", "1")]), (Some(20 << 20), 1, false));
         let cache = [("cache-max-size", "1m"), ("cache-max-file", "2"), ("cache-compress", "false")];
-        assert_eq!(kept("journald", &cache), (Some(1 << 20), 2, false));
-        assert_eq!(kept("syslog", &[]), (Some(20 << 20), 5, true));
+        assert_eq!(rotation_settings("journald", &cache), (Some(1 << 20), 2, false));
+        assert_eq!(rotation_settings("syslog", &[]), (Some(20 << 20), 5, true));
     }
 
     #[test]
-    fn json_files_note_what_they_are_told_to() {
+    fn json_file_driver_records_configured_labels_env_and_tag() {
         let attributes =
             read("json-file", &[("labels", "tier"), ("env", "STAGE"), ("tag", "{{.Name}}")]).unwrap().attributes;
         let expected = [("STAGE", "prod"), ("tag", "web"), ("tier", "web")];
@@ -251,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_does_not_wait_has_a_buffer() {
+    fn non_blocking_log_mode_has_a_buffer() {
         assert_eq!(read("local", &[("mode", "blocking")]).unwrap().buffer, None);
         assert_eq!(read("local", &[("mode", "non-blocking")]).unwrap().buffer, Some(1 << 20));
         let options = [("mode", "non-blocking"), ("max-buffer-size", "4m")];
@@ -259,8 +265,8 @@ mod tests {
     }
 
     #[test]
-    fn what_no_driver_knows_is_refused_by_name() {
-        for (driver, option, words) in [
+    fn unknown_log_drivers_and_invalid_options_are_rejected_by_name() {
+        for (driver, option, expected) in [
             ("nope", ("a", "b"), "logger: no log driver named 'nope' is registered"),
             ("json-file", ("nope", "1"), "unknown log opt 'nope' for json-file log driver"),
             ("local", ("nope", "x"), "unknown log opt 'nope' for local log driver"),
@@ -276,23 +282,23 @@ mod tests {
             ),
             ("syslog", ("cache-disabled", "maybe"), "invalid value \"maybe\" for log opt cache-disabled"),
         ] {
-            assert_eq!(read(driver, &[option]).unwrap_err(), words);
+            assert_eq!(read(driver, &[option]).unwrap_err(), expected);
         }
         assert!(read("json-file", &[("tag", "{{.Nope}}")]).is_err());
         assert!(read("none", &[("whatever", "1")]).is_ok());
     }
 
     #[test]
-    fn a_container_that_is_there_starts_whatever_its_options_say() {
-        for (driver, given) in [
+    fn invalid_log_options_of_existing_container_are_ignored_at_start() {
+        for (driver, log_opts) in [
             ("json-file", &[("max-size", "10m"), ("compress", "true")][..]),
             ("json-file", &[("max-size", "10m"), ("tag", "{{.Nope}}"), ("env-regex", "(")]),
             ("local", &[("max-size", "10m"), ("nope", "x")]),
             ("local", &[("max-size", "10m"), ("max-buffer-size", "1m")]),
             ("local", &[("max-size", "10m"), ("mode", "fast")]),
         ] {
-            assert!(read(driver, given).is_err(), "{given:?}");
-            let config = config(driver, given);
+            assert!(read(driver, log_opts).is_err(), "{log_opts:?}");
+            let config = config(driver, log_opts);
             let settings = with_subject(|subject| resolve_log_settings(&config, None, subject)).unwrap();
             assert_eq!((settings.max_size, settings.buffer, settings.attributes.len()), (Some(10 << 20), None, 0));
         }
@@ -300,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_stays_where_an_earlier_release_has_begun_it() {
+    fn log_file_of_an_earlier_release_keeps_its_path() {
         let directory = tempfile::tempdir().unwrap();
         let roots = Roots { root: directory.path().to_owned(), ..Roots::default() };
         let paths = roots.container_paths("x");

@@ -25,10 +25,10 @@ use crate::kernel::cgroup::systemd::{Scope, ScopePlaceholder};
 use crate::kernel::process::ProcessId;
 use crate::kernel::{CgroupPath, KernelError, harden, sys};
 
-/// How a container is made.
+/// Options for creating a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CreateOptions {
-    /// Where the bundle is.
+    /// The bundle directory.
     pub bundle: PathBuf,
     /// The socket that gets the container's terminal.
     pub console_socket: Option<PathBuf>,
@@ -39,20 +39,20 @@ pub struct CreateOptions {
     /// The number of socket activation descriptors that the program gets after the standard streams, see
     /// sd_listen_fds(3).
     pub listening: u32,
-    /// How many more descriptors it gets after those.
+    /// The number of additional descriptors to pass to the container.
     pub more_files: u32,
     /// Move the rootfs onto `/` instead of using `pivot_root`.
     pub no_pivot: bool,
-    /// The caller's session keyring is the container's, too.
+    /// The container shares the caller's session keyring.
     pub no_new_keyring: bool,
     /// systemd manages the cgroups.
     pub systemd: bool,
 }
 
-/// A container that waits to be started. Its first process is a child of this one.
+/// A container that waits to be started. Its init process is a child of this process.
 #[derive(Debug)]
 pub struct Created {
-    /// The first process.
+    /// The init process's PID.
     pub pid: i32,
     /// The container's terminal, unless it was sent to a console socket.
     pub terminal: Option<OwnedFd>,
@@ -61,7 +61,7 @@ pub struct Created {
 }
 
 impl Containers {
-    /// Makes a container, whose program waits for [`Containers::start`]. Its standard streams are those of this process.
+    /// Creates a container whose program waits for [`Containers::start`]. It inherits this process's standard streams.
     ///
     /// The caller must be single-threaded. The process may re-execute itself with the same arguments, so everything
     /// done before this call must be safe to repeat.
@@ -81,50 +81,51 @@ impl Containers {
         let mut warnings = Vec::new();
         let filters = self.filter_cache_dir();
         let scope = options.systemd.then(|| specification::parse_systemd_scope(id, &specification)).transpose()?;
-        let asked = BundleOptions {
+        let bundle_options = BundleOptions {
             filters: &filters,
             more_files: &more_files,
             no_pivot: options.no_pivot,
             keeps_keyring: options.no_new_keyring,
             scope: scope.as_ref(),
-            place: &self.root.join(id),
+            state_dir: &self.root.join(id),
         };
-        let bundle = specification::convert_spec_to_bundle(id, &directory, &specification, asked, &mut warnings)?;
+        let bundle =
+            specification::convert_spec_to_bundle(id, &directory, &specification, bundle_options, &mut warnings)?;
         validate_terminal_options(bundle.plan.terminal, options.console_socket.as_deref(), options.attended)?;
-        let (place, _lock) = self.create_and_lock_directory(id)?;
+        let (state_dir, _lock) = self.create_and_lock_directory(id)?;
         if let Err(error) = require_empty_cgroup(&bundle.cgroup) {
-            files::remove_tree(&place)?;
+            files::remove_tree(&state_dir)?;
             return Err(error);
         }
         let mut record = Record::new(id, directory, bundle.rootfs.clone(), bundle.cgroup.clone(), specification);
         record.scope = scope;
-        let made = create_container(&place, &mut record, &bundle, options, &mut warnings);
-        if made.is_err()
-            && let Err(error) = self.remove_container_resources(&place, &record)
+        let created = create_container(&state_dir, &mut record, &bundle, options, &mut warnings);
+        if created.is_err()
+            && let Err(error) = self.remove_container_resources(&state_dir, &record)
         {
             tracing::warn!(container.id = id, error = %DisplayChain(&error), "cannot clean up after a failed container");
         }
-        made.map(|(pid, terminal)| Created { pid, terminal, warnings })
+        created.map(|(pid, terminal)| Created { pid, terminal, warnings })
     }
 
-    /// A directory for a new container, with its lock held. What a killed predecessor of the same id left is removed.
+    /// Creates and locks a new container's directory, removing leftovers of a killed predecessor with the same id.
     fn create_and_lock_directory(&self, id: &str) -> Result<(PathBuf, FileLock)> {
-        let place = self.root.join(id);
+        let state_dir = self.root.join(id);
         files::make_directory(&self.root)?;
         loop {
-            match DirBuilder::new().mode(0o700).create(&place) {
+            match DirBuilder::new().mode(0o700).create(&state_dir) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                    return Err(FileError::context("create", place)(error).into());
+                    return Err(FileError::context("create", state_dir)(error).into());
                 }
                 _ => {}
             }
-            let lock = match FileLock::try_exclusive(&place.join(LOCK)) {
+            let lock = match FileLock::try_exclusive(&state_dir.join(LOCK)) {
                 Ok(Some(lock)) => lock,
-                Ok(None) => match Record::load(&place)? {
+                Ok(None) => match Record::load(&state_dir)? {
                     // Held by processes that a killed `create` left behind, for as long as a hook runs.
-                    Some(left) if left.was_creator_killed() => {
-                        kill_and_wait(&left);
-                        lock_container(&place, id)?
+                    Some(leftover) if leftover.was_creator_killed() => {
+                        kill_and_wait(&leftover);
+                        lock_container(&state_dir, id)?
                     }
                     _ => return Err(Error::Exists),
                 },
@@ -132,9 +133,11 @@ impl Containers {
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error.into()),
             };
-            match Record::load(&place)? {
-                None => return Ok((place, lock)),
-                Some(left) if left.was_creator_killed() => self.remove_container_resources(&place, &left)?,
+            match Record::load(&state_dir)? {
+                None => return Ok((state_dir, lock)),
+                Some(leftover) if leftover.was_creator_killed() => {
+                    self.remove_container_resources(&state_dir, &leftover)?
+                }
                 Some(_) => return Err(Error::Exists),
             }
         }
@@ -146,7 +149,7 @@ impl Containers {
 pub fn open_descriptors() -> Vec<RawFd> {
     let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    // That of the list itself is closed by now.
+    // Filter out the descriptor of the directory listing itself, which is closed by now.
     numbers
         .into_iter()
         .filter(|number| *number > 2 && fcntl(sys::borrow_fd(*number), FcntlArg::F_GETFD).is_ok())
@@ -199,16 +202,16 @@ fn start_systemd_scope(
 
 /// Runs the steps of `create` that have to be undone on failure.
 fn create_container(
-    place: &Path,
+    state_dir: &Path,
     record: &mut Record,
     bundle: &Bundle,
     options: &CreateOptions,
     warnings: &mut Vec<String>,
 ) -> Result<(i32, Option<OwnedFd>)> {
     let cgroups = Paths::find(&bundle.cgroup)?;
-    record.store(place)?;
+    record.store(state_dir)?;
     let resources = record.specification.linux().as_ref().and_then(|linux| linux.resources().as_ref());
-    // Until the first process is in its place.
+    // The placeholder keeps the scope alive until the init process has joined it.
     let _holder = match &record.scope {
         Some(scope) => Some(start_systemd_scope(scope, &bundle.id, &cgroups, resources)?),
         None => {
@@ -226,14 +229,14 @@ fn create_container(
     if let Some(linux) = record.specification.linux() {
         resctrl::join_resctrl_group(&bundle.id, linux)?;
     }
-    let gate = StartBarrier::create(place).map_err(Error::system("create the container's start barrier"))?;
+    let gate = StartBarrier::create(state_dir).map_err(Error::system("create the container's start barrier"))?;
     let mut launched = launch_container(bundle, gate, LaunchInputs::default()).map_err(|error| match error {
         KernelError::Process(_) => Error::Process(error),
         other => Error::Kernel(other),
     })?;
     let pid = launched.pid;
     record.init = Some(ProcessId { pid, start_time: launched.start_time });
-    record.store(place)?;
+    record.store(state_dir)?;
     write_pid_file(options.pid_file.as_deref(), pid)?;
     let terminal = send_or_return_terminal(launched.terminal.take(), options.console_socket.as_deref())?;
     launched.confirm_created().map_err(Error::system("reach the container's first process"))?;

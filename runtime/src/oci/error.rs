@@ -24,10 +24,10 @@ pub enum Error {
     /// The ID is invalid.
     #[error("invalid container ID format: {0:?}")]
     InvalidId(String),
-    /// The container is not in a state in which this can be done.
+    /// The container's state does not allow this operation.
     #[error("{0}")]
     WrongState(String),
-    /// It has to be stopped first.
+    /// The container must be stopped first.
     #[error("cannot delete container {id} that is not stopped: {status}")]
     NotStopped {
         /// The container.
@@ -43,14 +43,14 @@ pub enum Error {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// What was asked for contradicts itself.
+    /// The request is contradictory.
     #[error("{0}")]
     Invalid(String),
-    /// The bundle asks for what skep does not do.
+    /// The bundle requests an unsupported feature.
     #[error("{0} is not supported")]
     NotSupported(String),
     /// Another process holds the container's lock for too long.
@@ -59,7 +59,7 @@ pub enum Error {
     /// The kernel's side failed.
     #[error("unable to start container process")]
     Process(#[source] KernelError),
-    /// The kernel's side failed.
+    /// A kernel-level operation failed.
     #[error(transparent)]
     Kernel(#[from] KernelError),
     /// A file could not be read or written.
@@ -71,7 +71,7 @@ pub enum Error {
     /// A system call failed.
     #[error("cannot {action}")]
     System {
-        /// What was tried.
+        /// The attempted action.
         action: &'static str,
         /// The OS error.
         #[source]

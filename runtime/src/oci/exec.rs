@@ -19,24 +19,24 @@ use crate::kernel::cgroup::{Paths, SubCgroup};
 use crate::kernel::exec::{RunningContainer, exec_in_container};
 use crate::kernel::{KernelError, Stdio, sys};
 
-/// What is run, and how. By default it is the container's own process with other arguments.
+/// Options for `exec`. By default, the container's process configuration is used with other arguments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecOptions {
-    /// A file that describes the process whole.
+    /// A file with the complete process description.
     pub process: Option<PathBuf>,
     /// Program and arguments.
     pub arguments: Vec<String>,
     /// Working directory inside the container.
     pub directory: Option<PathBuf>,
-    /// `NAME=value`, beside those that the container's process has.
+    /// `NAME=value`, in addition to the variables of the container's process.
     pub environment: Vec<String>,
     /// User and group.
     pub user: Option<(u32, Option<u32>)>,
-    /// More groups.
+    /// Supplementary groups.
     pub more_groups: Vec<u32>,
-    /// It gets a terminal.
+    /// Whether to allocate a terminal.
     pub terminal: bool,
-    /// Capabilities beside those that the container's process has.
+    /// Capabilities in addition to those of the container's process.
     pub capabilities: Vec<String>,
     /// Nothing executed may gain privileges.
     pub no_new_privileges: bool,
@@ -44,7 +44,7 @@ pub struct ExecOptions {
     pub apparmor: Option<String>,
     /// The SELinux label.
     pub label: Option<String>,
-    /// Cgroups below the container's own, as `path` or, in version 1, `controller,…:path`.
+    /// Sub-cgroups of the container's cgroup, as `path` or, in cgroup v1, `controller,…:path`.
     pub cgroups: Vec<String>,
     /// In a paused container, wait until it is resumed.
     pub ignore_paused: bool,
@@ -56,11 +56,11 @@ pub struct ExecOptions {
     pub pid_file: Option<PathBuf>,
     /// The number of socket activation descriptors that it gets after the standard streams, see sd_listen_fds(3).
     pub listening: u32,
-    /// How many more descriptors it gets after those.
+    /// The number of additional descriptors to pass to the process.
     pub more_files: u32,
 }
 
-/// A program that runs. It is a child of this process.
+/// A running exec process. It is a child of this process.
 #[derive(Debug)]
 pub struct Executed {
     /// Its PID.
@@ -99,20 +99,20 @@ impl Containers {
         let filter = linux.and_then(|linux| linux.seccomp().as_ref());
         let mut warnings = Vec::new();
         let state = &hook_state(&record, "running", init.pid);
-        let around = ProcessContext { filter, filters: &self.filter_cache_dir(), more_files: &more_files, state };
-        let mut plan = program::build_pre_exec_plan(&process, around, &mut warnings)?;
-        plan.treatment.processors = program::exec_cpu_masks(&process)?;
-        if let [Some(first), ..] = plan.treatment.processors.each_ref().map(|set| set.first()) {
+        let context = ProcessContext { filter, filters: &self.filter_cache_dir(), more_files: &more_files, state };
+        let mut plan = program::build_pre_exec_plan(&process, context, &mut warnings)?;
+        plan.attributes.cpu_affinity = program::exec_cpu_masks(&process)?;
+        if let [Some(first), ..] = plan.attributes.cpu_affinity.each_ref().map(|set| set.first()) {
             tracing::debug!("initial CPU affinity: {first:#x}");
         }
         if let Some(linux) = linux {
-            set_linux_attributes(&mut plan.treatment, linux)?;
+            set_linux_attributes(&mut plan.attributes, linux)?;
             resctrl::join_existing_group(id, linux)?;
         }
-        let below = options.cgroups.iter().map(|text| SubCgroup::parse(text)).collect::<Result<Vec<_>, _>>()?;
-        if !below.is_empty() {
-            // What is not there is told by its name here.
-            Paths::find(&record.cgroup)?.open_sub_cgroup_join_handles(&below)?;
+        let sub_cgroups = options.cgroups.iter().map(|text| SubCgroup::parse(text)).collect::<Result<Vec<_>, _>>()?;
+        if !sub_cgroups.is_empty() {
+            // Open the sub-cgroups early, so that the error names a missing one.
+            Paths::find(&record.cgroup)?.open_sub_cgroup_join_handles(&sub_cgroups)?;
         }
         validate_terminal_options(plan.terminal, options.console_socket.as_deref(), options.attended)?;
         let running = RunningContainer {
@@ -120,8 +120,8 @@ impl Containers {
             cgroup: &record.cgroup,
             init_pid: init.pid,
             init_start_time: init.start_time,
-            has_own_mounts: record.has_own_namespace(LinuxNamespaceType::Mount),
-            below: &below,
+            has_mount_namespace: record.has_own_namespace(LinuxNamespaceType::Mount),
+            sub_cgroups: &sub_cgroups,
         };
         let child = exec_in_container(running, &plan, inherited_stdio_or_terminal(plan.terminal)?).map_err(
             |error| match error {
@@ -130,9 +130,9 @@ impl Containers {
             },
         )?;
         warnings.extend(child.warnings);
-        let told = write_pid_file(options.pid_file.as_deref(), child.pid)
+        let reported = write_pid_file(options.pid_file.as_deref(), child.pid)
             .and_then(|()| send_or_return_terminal(child.pty_master, options.console_socket.as_deref()));
-        let terminal = told.inspect_err(|_| {
+        let terminal = reported.inspect_err(|_| {
             // The caller would never learn of the process.
             if let Err(error) = signal(child.pid, libc::SIGKILL).and_then(|()| reap(Some(child.pid))) {
                 tracing::warn!(container.id = id, %error, "cannot kill the process after a failed exec");
@@ -180,12 +180,12 @@ fn apply_exec_options(mut process: Process, options: &ExecOptions) -> Result<Pro
     if options.no_new_privileges {
         process.set_no_new_privileges(Some(true));
     }
-    for (asked, set) in [
+    for (requested, set) in [
         (&options.apparmor, Process::set_apparmor_profile as fn(&mut Process, Option<String>) -> &mut Process),
         (&options.label, Process::set_selinux_label),
     ] {
-        if asked.is_some() {
-            set(&mut process, asked.clone());
+        if requested.is_some() {
+            set(&mut process, requested.clone());
         }
     }
     let mut sets = process.capabilities().clone().unwrap_or_else(empty_capabilities);
@@ -204,12 +204,13 @@ fn add_capabilities(sets: &mut LinuxCapabilities, names: &[String]) -> Result<()
     for name in names {
         let capability: Capability = serde_json::from_value(name.as_str().into())
             .map_err(|_| Error::Invalid(format!("invalid capability: {name:?}")))?;
-        let with = |set: &Option<oci_spec::runtime::Capabilities>| {
+        let extended = |set: &Option<oci_spec::runtime::Capabilities>| {
             let mut set = set.clone().unwrap_or_default();
             set.insert(capability);
             Some(set)
         };
-        let (bounding, effective, permitted) = (with(sets.bounding()), with(sets.effective()), with(sets.permitted()));
+        let (bounding, effective, permitted) =
+            (extended(sets.bounding()), extended(sets.effective()), extended(sets.permitted()));
         sets.set_bounding(bounding).set_effective(effective).set_permitted(permitted);
     }
     Ok(())

@@ -9,8 +9,8 @@
 //! These containers have no shim, no skep network and no state outside ROOT/ID. `record.rs` describes the layout.
 //!
 //! Invariants:
-//! - **A kill at any instruction leaves what `delete --force` removes**, and what the next `create` of that id replaces where it
-//!   was never ready.
+//! - **`delete --force` cleans up after a kill at any instruction**, and so does the next `create` of that id if the container was never
+//!   ready.
 //! - **Only one process at a time changes a container**, and waiting for it has a timeout.
 
 mod create;
@@ -73,17 +73,17 @@ pub struct Containers {
 pub struct State {
     /// Its bundle's OCI specification version.
     pub oci_version: String,
-    /// Its name.
+    /// The container's ID.
     pub id: String,
-    /// Its first process; 0 where there is none.
+    /// The init process's PID; 0 if there is none.
     pub pid: i32,
     /// Its lifecycle status.
     pub status: Status,
-    /// Its bundle.
+    /// The bundle directory.
     pub bundle: PathBuf,
     /// Its root file system.
     pub rootfs: PathBuf,
-    /// When it was made.
+    /// The creation time.
     pub created: Timestamp,
     /// The annotations from its bundle.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,7 +126,7 @@ impl Containers {
         Ok(build_oci_state(&directory, record))
     }
 
-    /// All of them, by their ids.
+    /// Lists all containers, sorted by ID.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -138,7 +138,7 @@ impl Containers {
             Err(error) => return Err(FileError::context("read", &self.root)(error).into()),
         };
         for entry in entries.flatten() {
-            // What was removed meanwhile, or never was a container, is none.
+            // Skip entries that were removed in the meantime or are not containers.
             if let Ok(Some(record)) = Record::load(&entry.path()) {
                 found.push(State { owner: "root".to_owned(), ..build_oci_state(&entry.path(), record) });
             }
@@ -147,7 +147,7 @@ impl Containers {
         Ok(found)
     }
 
-    /// Runs the program of a container that was made. Returns once it runs.
+    /// Starts the program of a created container. Returns once it is running.
     ///
     /// # Errors
     /// [`Error::WrongState`]; a hook fails, or the program cannot be executed: the container is stopped then.
@@ -161,9 +161,9 @@ impl Containers {
             Status::Running => return Err(Error::WrongState("cannot start an already running container".to_owned())),
             other => return Err(Error::WrongState(format!("cannot start a container in the {other} state"))),
         }
-        let said =
+        let failure =
             start_barrier::release_barrier(&directory).map_err(Error::system("start the container's first process"))?;
-        if let Some(error) = said {
+        if let Some(error) = failure {
             return Err(Error::Process(KernelError::Process(error)));
         }
         let hooks = record.specification.hooks().as_ref().and_then(|hooks| hooks.poststart().as_ref());
@@ -202,7 +202,7 @@ impl Containers {
         Ok(())
     }
 
-    /// Removes a container that has stopped or, with `force`, any. Returns once nothing is left of it.
+    /// Removes a stopped container or, with `force`, any container. Returns once removal is complete.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`], unless forced; [`Error::NotStopped`].
@@ -220,7 +220,7 @@ impl Containers {
             Err(error) => return Err(error),
         };
         match record.status(&directory) {
-            // It has done nothing yet that could be lost.
+            // A created container has not run yet, so nothing can be lost.
             Status::Stopped | Status::Created => {}
             _ if force => {}
             status => return Err(Error::NotStopped { id: id.to_owned(), status }),
@@ -241,7 +241,7 @@ impl Containers {
         }
     }
 
-    /// Undoes what was made. The caller holds the lock; nothing runs any more.
+    /// Removes a container's resources. The caller holds the lock, and no process is running.
     fn remove_container_resources(&self, directory: &Path, record: &Record) -> Result<()> {
         let cgroups = Paths::find(&record.cgroup)?;
         let removed = match record.has_own_pid_namespace() {
@@ -299,7 +299,7 @@ impl Containers {
         }
     }
 
-    /// The processes of a container, as this process sees them.
+    /// The PIDs of a container's processes, in this process's PID namespace.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`].
@@ -308,7 +308,7 @@ impl Containers {
         Ok(Paths::find(&record.cgroup)?.processes()?)
     }
 
-    /// The same, with what ps(1) tells of them.
+    /// A container's processes, with the details that ps(1) shows.
     ///
     /// # Errors
     /// [`Error::NoSuchContainer`].
@@ -425,7 +425,7 @@ fn kill_and_wait(record: &Record) {
     let processes = || Paths::find(&record.cgroup).and_then(|cgroups| cgroups.processes()).unwrap_or_default();
     let deadline = Instant::now() + BUSY_TIMEOUT;
     while Instant::now() < deadline {
-        let left = match record.init {
+        let remaining = match record.init {
             Some(init) => {
                 if init.is_alive() {
                     vec![init.pid]
@@ -435,10 +435,10 @@ fn kill_and_wait(record: &Record) {
             }
             None => processes(),
         };
-        if left.is_empty() {
+        if remaining.is_empty() {
             return;
         }
-        for pid in left {
+        for pid in remaining {
             if let Err(error) = signal(pid, libc::SIGKILL) {
                 tracing::warn!(container.id = record.id, %error, "cannot kill a process");
             }
@@ -457,8 +457,8 @@ fn write_pid_file(path: Option<&Path>, pid: i32) -> Result<()> {
 }
 
 /// Checks that a terminal's master has a recipient: the caller or a console socket.
-fn validate_terminal_options(wanted: bool, socket: Option<&Path>, is_attended: bool) -> Result<()> {
-    match (wanted, socket) {
+fn validate_terminal_options(has_terminal: bool, socket: Option<&Path>, is_attended: bool) -> Result<()> {
+    match (has_terminal, socket) {
         (true, None) if !is_attended => {
             Err(Error::Invalid("cannot allocate tty if skep will detach without setting console socket".to_owned()))
         }
@@ -477,7 +477,7 @@ fn send_or_return_terminal(terminal: Option<OwnedFd>, socket: Option<&Path>) -> 
     Ok(None)
 }
 
-/// Sends a signal to a process; nothing if it has ended.
+/// Sends a signal to a process; does nothing if it has exited.
 ///
 /// # Errors
 /// There is no such signal.
@@ -502,7 +502,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_names_a_directory_below_the_root() {
+    fn oci_container_id_must_be_a_safe_directory_name() {
         for good in ["a", "0a-b_c+d.e", "libpod-5"] {
             assert!(validate_id(good).is_ok(), "{good}");
         }

@@ -26,7 +26,7 @@ use crate::kernel::{Process, Seccomp, Ulimit, User, apparmor};
 pub(super) struct ProcessContext<'a> {
     /// The container's system call filter.
     pub(super) filter: Option<&'a LinuxSeccomp>,
-    /// Where compiled filters are kept.
+    /// The cache directory for compiled seccomp filters.
     pub(super) filters: &'a Path,
     /// The descriptors above the standard streams that the program gets.
     pub(super) more_files: &'a [RawFd],
@@ -36,67 +36,67 @@ pub(super) struct ProcessContext<'a> {
 
 /// Validates and converts; what this host cannot provide is reported in `warnings`.
 pub(super) fn build_pre_exec_plan(
-    wanted: &Wanted,
-    around: ProcessContext<'_>,
+    requested: &Wanted,
+    context: ProcessContext<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Plan> {
-    let process = convert_process(wanted)?;
-    let filter = around.filter.map(|filter| compile_seccomp(filter, around.filters)).transpose()?.flatten();
-    let mut plan = Plan::new(&process, false, filter, resolve_lsm_confinement(wanted)?, warnings)?;
+    let process = convert_process(requested)?;
+    let filter = context.filter.map(|filter| compile_seccomp(filter, context.filters)).transpose()?.flatten();
+    let mut plan = Plan::new(&process, false, filter, resolve_lsm_confinement(requested)?, warnings)?;
     // The caller is a daemon, whose settings all its containers inherit alike.
     plan.forgets_starter = false;
-    plan.capabilities = Grant::Sets(capability_sets(wanted, warnings)?);
-    plan.agent = around.filter.map(|filter| seccomp_notify_agent(filter, around.state)).transpose()?.flatten();
-    plan.filter_flags = around.filter.map_or(0, |filter| seccomp_filter_flags(filter, plan.agent.is_some()));
-    plan.more_files = around.more_files.to_vec();
-    plan.treatment = process_attributes(wanted)?;
+    plan.capabilities = Grant::Sets(capability_sets(requested, warnings)?);
+    plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
+    plan.filter_flags = context.filter.map_or(0, |filter| seccomp_filter_flags(filter, plan.agent.is_some()));
+    plan.more_files = context.more_files.to_vec();
+    plan.attributes = process_attributes(requested)?;
     Ok(plan)
 }
 
-fn convert_process(wanted: &Wanted) -> Result<Process> {
-    let args = wanted.args().clone().unwrap_or_default();
+fn convert_process(requested: &Wanted) -> Result<Process> {
+    let args = requested.args().clone().unwrap_or_default();
     if args.is_empty() {
         return Err(Error::Invalid("args must not be empty".to_owned()));
     }
-    let limits = wanted.rlimits().as_deref().unwrap_or_default();
+    let limits = requested.rlimits().as_deref().unwrap_or_default();
     let mut kinds = HashSet::new();
     if let Some(twice) = limits.iter().map(|limit| spec_enum_name(limit.typ())).find(|kind| !kinds.insert(kind.clone()))
     {
         return Err(Error::Invalid(format!("duplicate rlimit {twice}")));
     }
-    let user = wanted.user();
+    let user = requested.user();
     let more_groups = user.additional_gids().iter().flatten().map(ToString::to_string);
-    let size = wanted
+    let size = requested
         .console_size()
         .and_then(|size| Some((u16::try_from(size.height()).ok()?, u16::try_from(size.width()).ok()?)));
     Ok(Process {
         args,
-        env: dedup_env(wanted.env().as_deref().unwrap_or_default()),
-        cwd: wanted.cwd().display().to_string(),
+        env: dedup_env(requested.env().as_deref().unwrap_or_default()),
+        cwd: requested.cwd().display().to_string(),
         user: User { spec: format!("{}:{}", user.uid(), user.gid()), additional_groups: more_groups.collect() },
         capabilities: Vec::new(),
-        no_new_privileges: wanted.no_new_privileges().unwrap_or(false),
-        terminal: wanted.terminal().unwrap_or(false),
+        no_new_privileges: requested.no_new_privileges().unwrap_or(false),
+        terminal: requested.terminal().unwrap_or(false),
         terminal_size: size.filter(|size| *size != (0, 0)),
         rlimits: limits.iter().map(to_ulimit).collect(),
-        oom_score_adj: wanted.oom_score_adj(),
+        oom_score_adj: requested.oom_score_adj(),
         umask: user.umask(),
     })
 }
 
-/// Of variables with the same name the last one counts; programs would take the first.
+/// Keeps only the last variable of each name; programs would otherwise use the first.
 fn dedup_env(variables: &[String]) -> Vec<String> {
     let name = |variable: &'_ str| variable.split('=').next().unwrap_or_default().to_owned();
     let mut names = HashSet::new();
-    let mut kept: Vec<String> =
+    let mut unique: Vec<String> =
         variables.iter().rev().filter(|variable| names.insert(name(variable))).cloned().collect();
-    kept.reverse();
-    kept
+    unique.reverse();
+    unique
 }
 
-fn to_ulimit(wanted: &PosixRlimit) -> Ulimit {
-    let name = spec_enum_name(wanted.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
-    Ulimit { name, soft: wanted.soft(), hard: wanted.hard() }
+fn to_ulimit(requested: &PosixRlimit) -> Ulimit {
+    let name = spec_enum_name(requested.typ()).trim_start_matches("RLIMIT_").to_ascii_lowercase();
+    Ulimit { name, soft: requested.soft(), hard: requested.hard() }
 }
 
 /// The name of an enum value as written in the specification.
@@ -108,18 +108,18 @@ fn spec_enum_name(value: impl serde::Serialize) -> String {
 }
 
 /// If the specification lists no capabilities, the process has none.
-fn capability_sets(wanted: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
-    let Some(wanted) = wanted.capabilities() else { return Ok(Sets::default()) };
+fn capability_sets(requested: &Wanted, warnings: &mut Vec<String>) -> Result<Sets> {
+    let Some(requested) = requested.capabilities() else { return Ok(Sets::default()) };
     let mut set = |names: &Option<Capabilities>| {
         let names: Vec<String> = names.iter().flatten().map(spec_enum_name).collect();
         capabilities::resolve_available_capabilities(&names, false, warnings)
     };
     Ok(Sets {
-        bounding: set(wanted.bounding())?,
-        effective: set(wanted.effective())?,
-        permitted: set(wanted.permitted())?,
-        inheritable: set(wanted.inheritable())?,
-        ambient: set(wanted.ambient())?,
+        bounding: set(requested.bounding())?,
+        effective: set(requested.effective())?,
+        permitted: set(requested.permitted())?,
+        inheritable: set(requested.inheritable())?,
+        ambient: set(requested.ambient())?,
     })
 }
 
@@ -132,13 +132,13 @@ fn compile_seccomp(
 }
 
 /// The flags for loading a seccomp filter.
-fn seccomp_filter_flags(filter: &LinuxSeccomp, asks_others: bool) -> libc::c_ulong {
+fn seccomp_filter_flags(filter: &LinuxSeccomp, uses_notify: bool) -> libc::c_ulong {
     use LinuxSeccompFilterFlag::{
         SeccompFilterFlagLog, SeccompFilterFlagSpecAllow, SeccompFilterFlagTsync, SeccompFilterFlagWaitKillableRecv,
     };
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         SeccompFilterFlagLog => 2,
-        SeccompFilterFlagWaitKillableRecv if asks_others => 32,
+        SeccompFilterFlagWaitKillableRecv if uses_notify => 32,
         // The other flags have no effect here: there is no agent to wait for, there is one thread, and speculation is
         // never restricted.
         SeccompFilterFlagWaitKillableRecv | SeccompFilterFlagTsync | SeccompFilterFlagSpecAllow => 0,
@@ -153,22 +153,23 @@ fn seccomp_notify_agent(filter: &LinuxSeccomp, state: &State<'_>) -> Result<Opti
         return refused("cannot be the default action");
     }
     let calls = filter.syscalls().iter().flatten();
-    let asked: Vec<&LinuxSyscall> = calls.filter(|call| call.action() == LinuxSeccompAction::ScmpActNotify).collect();
-    if asked.is_empty() {
+    let notified: Vec<&LinuxSyscall> =
+        calls.filter(|call| call.action() == LinuxSeccompAction::ScmpActNotify).collect();
+    if notified.is_empty() {
         return Ok(None);
     }
     // The process uses `write` to report that it is waiting.
-    if asked.iter().flat_map(|call| call.names()).any(|name| name == "write") {
+    if notified.iter().flat_map(|call| call.names()).any(|name| name == "write") {
         return refused("cannot be used for write");
     }
     let Some(socket) = filter.listener_path().clone().filter(|path| !path.as_os_str().is_empty()) else {
         return refused("needs a listenerPath");
     };
-    let mut told = json!({ "ociVersion": SPECIFICATION, "fds": ["seccompFd"], "pid": 0, "state": state });
+    let mut message = json!({ "ociVersion": SPECIFICATION, "fds": ["seccompFd"], "pid": 0, "state": state });
     if let Some(metadata) = filter.listener_metadata() {
-        told["metadata"] = metadata.as_str().into();
+        message["metadata"] = metadata.as_str().into();
     }
-    Ok(Some(Agent { socket, told }))
+    Ok(Some(Agent { socket, state: message }))
 }
 
 /// Whether this host has SELinux.
@@ -176,9 +177,9 @@ pub(super) fn has_selinux() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
 }
 
-fn resolve_lsm_confinement(wanted: &Wanted) -> Result<Option<Confinement>> {
-    let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
-    let by = match (given(wanted.apparmor_profile()), given(wanted.selinux_label())) {
+fn resolve_lsm_confinement(requested: &Wanted) -> Result<Option<Confinement>> {
+    let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    let security_label = match (non_empty(requested.apparmor_profile()), non_empty(requested.selinux_label())) {
         (Some(profile), _) if !apparmor::is_enabled() => {
             return Err(Error::NotSupported(format!("the AppArmor profile {profile:?} on a host without AppArmor")));
         }
@@ -189,40 +190,40 @@ fn resolve_lsm_confinement(wanted: &Wanted) -> Result<Option<Confinement>> {
         (None, Some(label)) => SecurityLabel::Selinux(label),
         (None, None) => return Ok(None),
     };
-    Ok(Some(Confinement::with_label(by)?))
+    Ok(Some(Confinement::with_label(security_label)?))
 }
 
-fn process_attributes(wanted: &Wanted) -> Result<ProcessAttributes> {
+fn process_attributes(requested: &Wanted) -> Result<ProcessAttributes> {
     Ok(ProcessAttributes {
-        scheduling: wanted.scheduler().as_ref().map(convert_scheduler).transpose()?,
-        io_priority: wanted.io_priority().as_ref().map(convert_io_priority).transpose()?,
+        scheduling: requested.scheduler().as_ref().map(convert_scheduler).transpose()?,
+        io_priority: requested.io_priority().as_ref().map(convert_io_priority).transpose()?,
         personality: None,
         memory: None,
-        processors: Default::default(),
+        cpu_affinity: Default::default(),
     })
 }
 
 /// The CPU affinity of an exec process; it does not apply to the container's first process.
-pub(super) fn exec_cpu_masks(wanted: &Wanted) -> Result<[Vec<u64>; 2]> {
-    let Some(affinity) = wanted.exec_cpu_affinity() else { return Ok(Default::default()) };
+pub(super) fn exec_cpu_masks(requested: &Wanted) -> Result<[Vec<u64>; 2]> {
+    let Some(affinity) = requested.exec_cpu_affinity() else { return Ok(Default::default()) };
     let set = |list| parse_bitmask(list, CPU_MASK_WORDS, "execCPUAffinity");
     Ok([set(affinity.initial())?, set(affinity.cpu_affinity_final())?])
 }
 
 /// Parses a list of CPUs or memory nodes into a bitmask; empty without a list. `name` is the list's name in the
 /// specification.
-pub(super) fn parse_bitmask(list: &Option<String>, words: usize, name: &str) -> Result<Vec<u64>> {
+pub(super) fn parse_bitmask(list: &Option<String>, word_count: usize, name: &str) -> Result<Vec<u64>> {
     let Some(list) = list.as_ref().filter(|list| !list.trim().is_empty()) else { return Ok(Vec::new()) };
     let invalid = || Error::Invalid(format!("invalid {name} {list:?}"));
-    let mut bits = vec![0; words];
+    let mut bits = vec![0; word_count];
     for number in parse_set(list).ok_or_else(invalid)?.into_iter().flat_map(|(first, last)| first..=last) {
         *bits.get_mut(number as usize / 64).ok_or_else(invalid)? |= 1 << (number % 64);
     }
     Ok(bits)
 }
 
-fn convert_scheduler(wanted: &Scheduler) -> Result<Scheduling> {
-    let policy = match wanted.policy() {
+fn convert_scheduler(requested: &Scheduler) -> Result<Scheduling> {
+    let policy = match requested.policy() {
         LinuxSchedulerPolicy::SchedOther => 0,
         LinuxSchedulerPolicy::SchedFifo => 1,
         LinuxSchedulerPolicy::SchedRr => 2,
@@ -240,28 +241,28 @@ fn convert_scheduler(wanted: &Scheduler) -> Result<Scheduling> {
         LinuxSchedulerFlag::SchedFlagUtilClampMin => 32,
         LinuxSchedulerFlag::SchedFlagUtilClampMax => 64,
     };
-    let priority = wanted.priority().unwrap_or(0);
+    let priority = requested.priority().unwrap_or(0);
     Ok(Scheduling {
         policy,
-        flags: wanted.flags().iter().flatten().fold(0, |flags, next| flags | flag(next)),
-        nice: wanted.nice().unwrap_or(0),
+        flags: requested.flags().iter().flatten().fold(0, |flags, next| flags | flag(next)),
+        nice: requested.nice().unwrap_or(0),
         priority: u32::try_from(priority)
             .map_err(|_| Error::Invalid(format!("invalid scheduler priority {priority}")))?,
-        runtime: wanted.runtime().unwrap_or(0),
-        deadline: wanted.deadline().unwrap_or(0),
-        period: wanted.period().unwrap_or(0),
+        runtime: requested.runtime().unwrap_or(0),
+        deadline: requested.deadline().unwrap_or(0),
+        period: requested.period().unwrap_or(0),
     })
 }
 
-fn convert_io_priority(wanted: &LinuxIOPriority) -> Result<(u32, u32)> {
-    let class = match wanted.class() {
+fn convert_io_priority(requested: &LinuxIOPriority) -> Result<(u32, u32)> {
+    let class = match requested.class() {
         IOPriorityClass::IoprioClassRt => 1,
         IOPriorityClass::IoprioClassBe => 2,
         IOPriorityClass::IoprioClassIdle => 3,
     };
-    match u32::try_from(wanted.priority()) {
+    match u32::try_from(requested.priority()) {
         Ok(priority) if priority < 8 => Ok((class, priority)),
-        _ => Err(Error::Invalid(format!("invalid ioPriority.priority {}", wanted.priority()))),
+        _ => Err(Error::Invalid(format!("invalid ioPriority.priority {}", requested.priority()))),
     }
 }
 
@@ -271,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_bits() {
+    fn cpu_list_is_parsed_into_a_bitmask() {
         let bits = |list: &str| parse_bitmask(&Some(list.to_owned()), CPU_MASK_WORDS, "execCPUAffinity");
         assert_eq!(bits("0-2,65").unwrap()[..3], [7, 2, 0]);
         assert!(bits("").unwrap().is_empty());

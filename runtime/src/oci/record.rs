@@ -44,7 +44,7 @@ pub(super) struct Record {
     pub(super) scope: Option<Scope>,
     /// The process that creates or created it.
     pub(super) creator: ProcessId,
-    /// Its first process, once it is there.
+    /// The init process, once it exists.
     pub(super) init: Option<ProcessId>,
     /// The bundle's spec at the time of creation.
     pub(super) specification: Spec,
@@ -54,15 +54,15 @@ pub(super) struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// It is being made.
+    /// The container is being created.
     Creating,
-    /// Its first process waits to be started.
+    /// The init process waits to be started.
     Created,
-    /// Its program runs.
+    /// The container's program is running.
     Running,
-    /// Its processes are frozen.
+    /// The container's processes are frozen.
     Paused,
-    /// Its first process has ended.
+    /// The init process has exited.
     Stopped,
 }
 
@@ -115,7 +115,7 @@ impl Record {
         self.init.is_some() && self.has_own_namespace(LinuxNamespaceType::Pid)
     }
 
-    /// Whether a namespace was made for it.
+    /// Whether a new namespace of this kind was created for the container.
     pub(super) fn has_own_namespace(&self, kind: LinuxNamespaceType) -> bool {
         let namespaces = self.specification.linux().as_ref().and_then(|linux| linux.namespaces().as_ref());
         let is_new = |space: &LinuxNamespace| space.path().as_ref().is_none_or(|path| path.as_os_str().is_empty());

@@ -11,7 +11,7 @@ use skep_common::files::FileError;
 use super::error::{Error, Result};
 use crate::kernel::cgroup::unescape_mount_path;
 
-/// A group that a bundle asks for.
+/// The resctrl group that a bundle requests.
 #[derive(Debug)]
 struct Group {
     path: PathBuf,
@@ -47,10 +47,10 @@ pub(super) fn join_existing_group(id: &str, linux: &Linux) -> Result<()> {
 
 /// Removes the groups created for a container that has no processes left.
 pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
-    // Where it cannot be told what was asked for, nothing was made either.
+    // If the request cannot be resolved, no group was created either.
     let Ok(Some(group)) = requested_group(id, linux) else { return Ok(()) };
-    let made = group.counter.iter().chain((!group.is_named).then_some(&group.path));
-    for path in made {
+    let created = group.counter.iter().chain((!group.is_named).then_some(&group.path));
+    for path in created {
         match fs::remove_dir(path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("remove", path)(error)),
             _ => {}
@@ -60,7 +60,7 @@ pub(super) fn remove_groups(id: &str, linux: &Linux) -> Result<()> {
 }
 
 fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
-    let Some(wanted) = linux.intel_rdt().as_ref().filter(|wanted| **wanted != LinuxIntelRdt::default()) else {
+    let Some(requested) = linux.intel_rdt().as_ref().filter(|requested| **requested != LinuxIntelRdt::default()) else {
         return Ok(None);
     };
     let table = fs::read_to_string("/proc/self/mountinfo").map_err(file_error("read", "/proc/self/mountinfo"))?;
@@ -68,7 +68,7 @@ fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
     let Some(root) = mounted else {
         return Err(Error::NotSupported("linux.intelRdt on a host without a mounted resctrl file system".to_owned()));
     };
-    Group::from_spec(id, wanted, Path::new(&unescape_mount_path(root))).map(Some)
+    Group::from_spec(id, requested, Path::new(&unescape_mount_path(root))).map(Some)
 }
 
 fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {
@@ -76,24 +76,24 @@ fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io:
 }
 
 impl Group {
-    fn from_spec(id: &str, wanted: &LinuxIntelRdt, root: &Path) -> Result<Self> {
-        let named = wanted.clos_id().as_deref().filter(|name| !name.is_empty());
-        if let Some(name) = named.filter(|name| name.contains('/') || name.starts_with('.')) {
+    fn from_spec(id: &str, requested: &LinuxIntelRdt, root: &Path) -> Result<Self> {
+        let clos_name = requested.clos_id().as_deref().filter(|name| !name.is_empty());
+        if let Some(name) = clos_name.filter(|name| name.contains('/') || name.starts_with('.')) {
             return Err(Error::Invalid(format!("invalid linux.intelRdt.closID {name:?}")));
         }
-        let path = root.join(named.unwrap_or(id));
-        let schemes = [wanted.l3_cache_schema(), wanted.mem_bw_schema()];
-        let shares = match wanted.schemata().as_deref().unwrap_or_default() {
+        let path = root.join(clos_name.unwrap_or(id));
+        let schemes = [requested.l3_cache_schema(), requested.mem_bw_schema()];
+        let shares = match requested.schemata().as_deref().unwrap_or_default() {
             [] => schemes.into_iter().flatten().flat_map(|text| text.lines()).map(str::to_owned).collect(),
             lines => lines.to_vec(),
         };
-        let is_counted = *wanted.enable_monitoring() == Some(true);
+        let is_counted = *requested.enable_monitoring() == Some(true);
         let counter = is_counted.then(|| path.join("mon_groups").join(id));
-        Ok(Self { path, is_named: named.is_some(), shares, counter })
+        Ok(Self { path, is_named: clos_name.is_some(), shares, counter })
     }
 
     fn join_resctrl_group(&self) -> Result<()> {
-        // One that is named without shares has to have some already.
+        // A named group without schemata in the spec must already exist.
         if (!self.is_named || !self.shares.is_empty()) && create_directory_if_missing(&self.path)? {
             let schemata = self.path.join("schemata");
             let written = self.shares.iter().try_for_each(|line| fs::write(&schemata, format!("{line}\n")));
@@ -133,7 +133,7 @@ impl Group {
     }
 }
 
-/// Whether the directory was not there yet.
+/// Creates the directory if it is missing. Returns whether it was created.
 fn create_directory_if_missing(path: &Path) -> Result<bool> {
     match fs::create_dir(path) {
         Ok(()) => Ok(true),
@@ -146,7 +146,7 @@ fn create_directory_if_missing(path: &Path) -> Result<bool> {
 fn parse_schemata_line(line: &str) -> Vec<(&str, &str, &str)> {
     let Some((kind, shares)) = line.split_once(':') else { return Vec::new() };
     let shares = shares.split(';').filter_map(|share| share.split_once('='));
-    shares.map(|(place, value)| (kind.trim(), place.trim(), value.trim().trim_start_matches('0'))).collect()
+    shares.map(|(domain, value)| (kind.trim(), domain.trim(), value.trim().trim_start_matches('0'))).collect()
 }
 
 #[cfg(test)]
@@ -156,18 +156,18 @@ mod tests {
 
     use super::*;
 
-    fn join(root: &Path, wanted: Value) -> Result<()> {
-        Group::from_spec("box", &serde_json::from_value(wanted).unwrap(), root)?.join_resctrl_group()
+    fn join(root: &Path, requested: Value) -> Result<()> {
+        Group::from_spec("box", &serde_json::from_value(requested).unwrap(), root)?.join_resctrl_group()
     }
 
     #[test]
-    fn a_container_has_a_group_of_its_own_or_the_one_that_is_named() {
+    fn container_joins_its_own_or_the_named_resctrl_group() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         join(root, json!({ "l3CacheSchema": "L3:0=f" })).unwrap();
         assert_eq!(fs::read_to_string(root.join("box/schemata")).unwrap(), "L3:0=f\n");
         assert_eq!(fs::read_to_string(root.join("box/tasks")).unwrap(), "0\n");
-        // It has to be there, or to be described.
+        // A named group must either exist or come with schemata.
         join(root, json!({ "closID": "fast" })).unwrap_err();
         join(root, json!({ "closID": "fast", "schemata": ["MB:0=70"] })).unwrap();
         fs::write(root.join("fast/schemata"), "    MB:0= 70;1=100\n    L3:0=0ff\n").unwrap();
@@ -176,7 +176,7 @@ mod tests {
         let error = join(root, json!({ "closID": "fast", "memBwSchema": "MB:0=50" })).unwrap_err().to_string();
         assert!(error.contains("do not match \"MB:0=50\""), "{error}");
         join(root, json!({ "closID": "../fast" })).unwrap_err();
-        // Other programs follow the first one, whatever the shares are by then.
+        // Exec processes join the init process's group, even if its schemata have changed since.
         fs::write(root.join("fast/tasks"), "").unwrap();
         let changed = serde_json::from_value(json!({ "closID": "fast", "memBwSchema": "MB:0=50" })).unwrap();
         Group::from_spec("box", &changed, root).unwrap().add_current_process().unwrap();
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_counted_has_a_counter() {
+    fn intel_rdt_monitoring_creates_a_monitoring_group() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("fast/mon_groups")).unwrap();
         fs::write(root.path().join("fast/schemata"), "").unwrap();

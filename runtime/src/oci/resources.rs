@@ -41,7 +41,7 @@ impl CgroupSetting {
 /// The name of the `cpu.idle` setting, with which a container only runs when others are idle.
 const IDLE: &str = "idle scheduling";
 
-/// Everything that is asked for.
+/// All requested limits.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RequestedLimits {
     limits: CgroupLimits,
@@ -52,13 +52,13 @@ struct RequestedLimits {
 
 /// Sets the limits.
 pub(super) fn apply_limits(cgroups: &Paths, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<()> {
-    let wanted = convert_resources(resources, warnings)?;
+    let requested = convert_resources(resources, warnings)?;
     // An idle cgroup has no CPU shares, so `cpu.idle` is written before them.
     let (idle, others): (Vec<&CgroupSetting>, Vec<&CgroupSetting>) =
-        wanted.settings.iter().partition(|setting| setting.name == IDLE);
+        requested.settings.iter().partition(|setting| setting.name == IDLE);
     idle.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))?;
-    cgroups.apply_limits(&wanted.limits, warnings)?;
-    for (device, kind, value) in &wanted.block {
+    cgroups.apply_limits(&requested.limits, warnings)?;
+    for (device, kind, value) in &requested.block {
         cgroups.limit_block_device(device, (*kind, *value), warnings)?;
     }
     others.into_iter().try_for_each(|setting| setting.write_to_cgroup(cgroups))
@@ -104,16 +104,16 @@ pub(super) fn systemd_properties(cgroups: &Paths, resources: Option<&LinuxResour
     Ok(properties)
 }
 
-fn convert_device_rule(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
+fn convert_device_rule(requested: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
     let number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
-    let (major, minor) = (number(wanted.major()), number(wanted.minor()));
-    let access = wanted.access().clone().filter(|access| !access.is_empty()).unwrap_or_else(|| "rwm".to_owned());
+    let (major, minor) = (number(requested.major()), number(requested.minor()));
+    let access = requested.access().clone().filter(|access| !access.is_empty()).unwrap_or_else(|| "rwm".to_owned());
     if !access.chars().all(|letter| "rwm".contains(letter)) {
         return Err(Error::Invalid(format!("invalid device access {access:?}")));
     }
-    let rule = |kind| Rule { allow: wanted.allow(), kind, major, minor, access: access.clone() };
+    let rule = |kind| Rule { allow: requested.allow(), kind, major, minor, access: access.clone() };
     let is_everything = major.is_none() && minor.is_none() && "rwm".chars().all(|letter| access.contains(letter));
-    Ok(match wanted.typ().unwrap_or(LinuxDeviceType::A) {
+    Ok(match requested.typ().unwrap_or(LinuxDeviceType::A) {
         LinuxDeviceType::A if is_everything => vec![rule('a')],
         LinuxDeviceType::A => vec![rule('b'), rule('c')],
         LinuxDeviceType::B => vec![rule('b')],
@@ -124,64 +124,64 @@ fn convert_device_rule(wanted: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
 
 /// Converts the requested resources. Zero means unset, as in runc.
 fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<RequestedLimits> {
-    let mut wanted = RequestedLimits::default();
+    let mut requested = RequestedLimits::default();
     if let Some(memory) = resources.memory() {
-        convert_memory_limits(memory, &mut wanted, warnings);
+        convert_memory_limits(memory, &mut requested, warnings);
     }
     if let Some(cpu) = resources.cpu() {
-        convert_cpu_limits(cpu, &mut wanted);
+        convert_cpu_limits(cpu, &mut requested);
     }
-    wanted.limits.pids = resources.pids().map(|pids| pids.limit()).filter(|limit| *limit != 0);
+    requested.limits.pids = resources.pids().map(|pids| pids.limit()).filter(|limit| *limit != 0);
     if let Some(block) = resources.block_io() {
-        convert_blkio_limits(block, &mut wanted)?;
+        convert_blkio_limits(block, &mut requested)?;
     }
     for limit in resources.hugepage_limits().iter().flatten() {
         // Limits both usage and reservations.
-        for (which, optional) in [("", false), ("rsvd.", true)] {
-            let file = |last| format!("hugetlb.{}.{which}{last}", limit.page_size());
+        for (prefix, optional) in [("", false), ("rsvd.", true)] {
+            let file = |last| format!("hugetlb.{}.{prefix}{last}", limit.page_size());
             let files = [&*file("limit_in_bytes"), &*file("max")];
             let setting = CgroupSetting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
-            wanted.settings.push(CgroupSetting { optional, ..setting });
+            requested.settings.push(CgroupSetting { optional, ..setting });
         }
     }
     if let Some(network) = resources.network() {
-        convert_network_limits(network, &mut wanted);
+        convert_network_limits(network, &mut requested);
     }
     for (device, limits) in resources.rdma().iter().flatten() {
         let value = |name, limit: Option<u32>| limit.map(|limit| format!(" {name}={limit}")).unwrap_or_default();
         let (handles, objects) = (value("hca_handle", limits.hca_handles()), value("hca_object", limits.hca_objects()));
         let line = format!("{device}{handles}{objects}");
-        wanted.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
+        requested.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
     }
     for (file, value) in resources.unified().iter().flatten() {
         let Some((controller, _)) = file.split_once('.').filter(|_| !file.contains('/')) else {
             return Err(Error::Invalid(format!("invalid file {file:?} in linux.resources.unified")));
         };
-        wanted.settings.push(CgroupSetting::new(controller, ["", file], value, "linux.resources.unified"));
+        requested.settings.push(CgroupSetting::new(controller, ["", file], value, "linux.resources.unified"));
     }
-    Ok(wanted)
+    Ok(requested)
 }
 
-fn convert_memory_limits(memory: &LinuxMemory, wanted: &mut RequestedLimits, warnings: &mut Vec<String>) {
-    let given = |value: Option<i64>| value.filter(|value| *value != 0);
-    let limits = &mut wanted.limits;
-    limits.memory = given(memory.limit());
-    limits.memory_reservation = given(memory.reservation());
+fn convert_memory_limits(memory: &LinuxMemory, requested: &mut RequestedLimits, warnings: &mut Vec<String>) {
+    let non_zero = |value: Option<i64>| value.filter(|value| *value != 0);
+    let limits = &mut requested.limits;
+    limits.memory = non_zero(memory.limit());
+    limits.memory_reservation = non_zero(memory.reservation());
     // If swap is not specified, it stays unlimited.
-    limits.memory_swap = given(memory.swap()).or(limits.memory.map(|_| -1));
+    limits.memory_swap = non_zero(memory.swap()).or(limits.memory.map(|_| -1));
     limits.memory_swappiness = memory.swappiness().and_then(|value| i64::try_from(value).ok());
     limits.oom_kill_disable = memory.disable_oom_killer().unwrap_or(false);
-    if given(memory.kernel()).is_some() {
+    if non_zero(memory.kernel()).is_some() {
         warnings.push("kernel memory limits are no longer supported by Linux: discarded".to_owned());
     }
-    if let Some(limit) = given(memory.kernel_tcp()) {
+    if let Some(limit) = non_zero(memory.kernel_tcp()) {
         let files = ["memory.kmem.tcp.limit_in_bytes", ""];
-        wanted.settings.push(CgroupSetting::new("memory", files, limit, "a limit of TCP's memory"));
+        requested.settings.push(CgroupSetting::new("memory", files, limit, "a limit of TCP's memory"));
     }
 }
 
-fn convert_cpu_limits(cpu: &LinuxCpu, wanted: &mut RequestedLimits) {
-    let limits = &mut wanted.limits;
+fn convert_cpu_limits(cpu: &LinuxCpu, requested: &mut RequestedLimits) {
+    let limits = &mut requested.limits;
     limits.cpu_shares = cpu.shares().filter(|shares| *shares != 0 && cpu.idle() != Some(1));
     limits.cpu_quota = cpu.quota().filter(|quota| *quota != 0);
     limits.cpu_period = cpu.period().filter(|period| *period != 0);
@@ -192,26 +192,26 @@ fn convert_cpu_limits(cpu: &LinuxCpu, wanted: &mut RequestedLimits) {
     limits.cpuset_mems = cpu.mems().clone().filter(|nodes| !nodes.is_empty());
     let burst = cpu.burst().map(|burst| (["cpu.cfs_burst_us", "cpu.max.burst"], burst.to_string(), "a CPU burst"));
     let idle = cpu.idle().map(|idle| (["cpu.idle"; 2], idle.to_string(), IDLE));
-    let given = [burst, idle].into_iter().flatten();
-    wanted.settings.extend(given.map(|(files, value, name)| CgroupSetting::new("cpu", files, value, name)));
+    let specified = [burst, idle].into_iter().flatten();
+    requested.settings.extend(specified.map(|(files, value, name)| CgroupSetting::new("cpu", files, value, name)));
 }
 
-fn convert_blkio_limits(block: &LinuxBlockIo, wanted: &mut RequestedLimits) -> Result<()> {
+fn convert_blkio_limits(block: &LinuxBlockIo, requested: &mut RequestedLimits) -> Result<()> {
     let leaf = || Err(Error::NotSupported("linux.resources.blockIO.leafWeight".to_owned()));
     if block.leaf_weight().is_some_and(|weight| weight != 0) {
         return leaf();
     }
-    wanted.limits.blkio_weight = block.weight().filter(|weight| *weight != 0);
+    requested.limits.blkio_weight = block.weight().filter(|weight| *weight != 0);
     for device in block.weight_device().iter().flatten() {
         if device.leaf_weight().is_some_and(|weight| weight != 0) {
             return leaf();
         }
         let weight = device.weight().unwrap_or_default().into();
-        wanted.block.push((format!("{}:{}", device.major(), device.minor()), BlockLimitKind::Weight, weight));
+        requested.block.push((format!("{}:{}", device.major(), device.minor()), BlockLimitKind::Weight, weight));
     }
     let mut throttle = |devices: &Option<Vec<LinuxThrottleDevice>>, kind| {
         for device in devices.iter().flatten() {
-            wanted.block.push((format!("{}:{}", device.major(), device.minor()), kind, device.rate()));
+            requested.block.push((format!("{}:{}", device.major(), device.minor()), kind, device.rate()));
         }
     };
     throttle(block.throttle_read_bps_device(), BlockLimitKind::ReadBytes);
@@ -221,19 +221,19 @@ fn convert_blkio_limits(block: &LinuxBlockIo, wanted: &mut RequestedLimits) -> R
     Ok(())
 }
 
-fn convert_network_limits(network: &LinuxNetwork, wanted: &mut RequestedLimits) {
+fn convert_network_limits(network: &LinuxNetwork, requested: &mut RequestedLimits) {
     let name = "linux.resources.network";
     let class = network.class_id().filter(|class| *class != 0);
-    wanted.settings.extend(class.map(|class| CgroupSetting::new("net_cls", ["net_cls.classid", ""], class, name)));
+    requested.settings.extend(class.map(|class| CgroupSetting::new("net_cls", ["net_cls.classid", ""], class, name)));
     for priority in network.priorities().iter().flatten() {
         let line = format!("{} {}", priority.name(), priority.priority());
-        wanted.settings.push(CgroupSetting::new("net_prio", ["net_prio.ifpriomap", ""], line, name));
+        requested.settings.push(CgroupSetting::new("net_prio", ["net_prio.ifpriomap", ""], line, name));
     }
 }
 
 /// Removing the memory limit also removes the memory plus swap limit, which cannot be lower.
-pub(super) fn unlimit_swap_with_memory(news: &mut Value) {
-    let memory = &mut news["memory"];
+pub(super) fn unlimit_swap_with_memory(update: &mut Value) {
+    let memory = &mut update["memory"];
     if memory["limit"].as_i64() == Some(-1) && memory["swap"].as_i64().unwrap_or(0) == 0 {
         memory["swap"] = Value::from(-1);
     }
@@ -242,17 +242,17 @@ pub(super) fn unlimit_swap_with_memory(news: &mut Value) {
 /// Fields for which zero is a real value.
 const MAY_BE_ZERO: [&str; 2] = ["burst", "idle"];
 
-/// Merges `news` into `before`. Zero, an empty string and null leave a field unchanged.
-pub(super) fn merge_resource_update(before: &mut Value, news: Value) {
-    match news {
+/// Merges `update` into `before`. Zero, an empty string and null leave a field unchanged.
+pub(super) fn merge_resource_update(before: &mut Value, update: Value) {
+    match update {
         Value::Null => {}
         Value::Number(number) if number.as_i64() == Some(0) => {}
         Value::String(text) if text.is_empty() => {}
-        Value::Object(news) => {
+        Value::Object(update) => {
             if !before.is_object() {
                 *before = Value::Object(serde_json::Map::new());
             }
-            for (name, value) in news {
+            for (name, value) in update {
                 match value.is_number() && MAY_BE_ZERO.contains(&name.as_str()) {
                     true => before[name] = value,
                     false => merge_resource_update(&mut before[name], value),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_limit_finds_its_file() {
+    fn oci_resources_map_to_cgroup_limits_and_files() {
         let resources = json!({
             "memory": { "limit": 1 << 20, "swap": 0 },
             "cpu": { "shares": 0, "quota": 5000, "period": 10000, "idle": 1, "realtimeRuntime": 3 },
@@ -284,12 +284,12 @@ mod tests {
             "blockIO": { "throttleReadBpsDevice": [{ "major": 8, "minor": 0, "rate": 9 }] },
             "unified": { "memory.high": "1" },
         });
-        let wanted = parsed(resources).unwrap();
-        let limits = &wanted.limits;
+        let requested = parsed(resources).unwrap();
+        let limits = &requested.limits;
         assert_eq!((limits.memory, limits.memory_swap, limits.cpu_shares), (Some(1 << 20), Some(-1), None));
         assert_eq!((limits.cpu_quota, limits.pids), (Some(5000), Some(7)));
-        assert_eq!(wanted.block, [("8:0".to_owned(), BlockLimitKind::ReadBytes, 9)]);
-        let files: Vec<[&str; 2]> = wanted.settings.iter().map(|set| [&*set.files[0], &*set.files[1]]).collect();
+        assert_eq!(requested.block, [("8:0".to_owned(), BlockLimitKind::ReadBytes, 9)]);
+        let files: Vec<[&str; 2]> = requested.settings.iter().map(|set| [&*set.files[0], &*set.files[1]]).collect();
         let huge = ["hugetlb.2MB.limit_in_bytes", "hugetlb.2MB.max"];
         let promised = ["hugetlb.2MB.rsvd.limit_in_bytes", "hugetlb.2MB.rsvd.max"];
         assert_eq!(files, [["cpu.idle", "cpu.idle"], huge, promised, ["", "memory.high"]]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_kernel_has_is_refused_by_its_name() {
+    fn unsupported_oci_resources_are_rejected_by_name() {
         for (resources, name) in [
             (json!({ "unified": { "../memory.high": "1" } }), "memory.high"),
             (json!({ "blockIO": { "leafWeight": 10 } }), "leafWeight"),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn device_rules_keep_their_order_and_their_holes() {
+    fn oci_device_rules_convert_with_their_wildcards() {
         let rules = |text| convert_device_rule(&serde_json::from_value(text).unwrap()).unwrap();
         let kinds = |rules: Vec<Rule>| rules.iter().map(|rule| (rule.allow, rule.kind)).collect::<Vec<_>>();
         assert_eq!(kinds(rules(json!({ "allow": false, "access": "rwm" }))), [(false, 'a')]);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_leaves_what_it_does_not_name() {
+    fn oci_resource_update_leaves_unspecified_fields_unchanged() {
         let mut before = json!({ "memory": { "limit": 5, "swap": 9 }, "pids": { "limit": 3 } });
         merge_resource_update(
             &mut before,

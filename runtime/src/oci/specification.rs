@@ -30,7 +30,7 @@ use crate::kernel::pre_exec::ProcessAttributes;
 use crate::kernel::spec::validate_sysctl_namespace;
 use crate::kernel::sys::schedule::MemoryPolicy;
 
-/// The execution domain of 32-bit programs, as of personality(2).
+/// The personality(2) execution domain of 32-bit programs.
 const PER_LINUX32: u64 = 8;
 /// The mask size in words, enough for any kernel's memory nodes.
 const NODE_WORDS: usize = 16;
@@ -65,8 +65,8 @@ pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str)
         let mut document: Value = serde_json::from_slice(text)?;
         let mut is_renamed = false;
         for flag in document.pointer_mut(flags).and_then(Value::as_array_mut).into_iter().flatten() {
-            if let Some((_, known)) = NAMES.iter().find(|(name, _)| flag.as_str() == Some(*name)) {
-                (*flag, is_renamed) = (Value::from(*known), true);
+            if let Some((_, replacement)) = NAMES.iter().find(|(name, _)| flag.as_str() == Some(*name)) {
+                (*flag, is_renamed) = (Value::from(*replacement), true);
             }
         }
         if is_renamed { serde_json::from_value(document) } else { Err(refusal) }
@@ -77,7 +77,7 @@ pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags: &str)
 /// Options of `create` that are not part of the bundle.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BundleOptions<'a> {
-    /// Where compiled filters are kept.
+    /// The cache directory for compiled seccomp filters.
     pub(super) filters: &'a Path,
     /// The descriptors above the standard streams that the program gets.
     pub(super) more_files: &'a [RawFd],
@@ -86,11 +86,11 @@ pub(super) struct BundleOptions<'a> {
     /// The container's scope, if systemd manages the cgroups.
     pub(super) scope: Option<&'a Scope>,
     /// The container's own directory on the host.
-    pub(super) place: &'a Path,
+    pub(super) state_dir: &'a Path,
 }
 
-fn missing_field_error(what: &str) -> Error {
-    Error::Invalid(format!("the specification has no {what}"))
+fn missing_field_error(field: &str) -> Error {
+    Error::Invalid(format!("the specification has no {field}"))
 }
 
 /// Converts a bundle's spec to the container's configuration.
@@ -98,7 +98,7 @@ pub(super) fn convert_spec_to_bundle(
     id: &str,
     directory: &Path,
     specification: &Spec,
-    asked: BundleOptions<'_>,
+    options: BundleOptions<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Bundle> {
     let linux = specification.linux().as_ref().ok_or_else(|| missing_field_error("linux"))?;
@@ -110,12 +110,12 @@ pub(super) fn convert_spec_to_bundle(
     let namespaces = convert_namespaces(linux)?;
     let users = user_namespace_id_maps(linux, &namespaces)?;
     let is_new = |kind| namespaces.iter().any(|namespace| namespace.kind == kind && namespace.path.is_none());
-    let own_names = is_new(CloneFlags::CLONE_NEWUTS);
+    let has_new_uts = is_new(CloneFlags::CLONE_NEWUTS);
     check_hostname_needs_uts(specification, &namespaces)?;
-    let own = [CloneFlags::CLONE_NEWIPC, CloneFlags::CLONE_NEWNET, CloneFlags::CLONE_NEWUTS]
+    let isolated = [CloneFlags::CLONE_NEWIPC, CloneFlags::CLONE_NEWNET, CloneFlags::CLONE_NEWUTS]
         .map(|kind| namespaces.iter().any(|namespace| namespace.kind == kind));
     let sysctls = linux.sysctl().clone().unwrap_or_default();
-    sysctls.keys().try_for_each(|name| validate_sysctl_namespace(name, own))?;
+    sysctls.keys().try_for_each(|name| validate_sysctl_namespace(name, isolated))?;
     let mounts = specification.mounts().iter().flatten();
     let state = State {
         oci_version: specification.version(),
@@ -126,9 +126,9 @@ pub(super) fn convert_spec_to_bundle(
         annotations: specification.annotations().as_ref(),
     };
     let filter = linux.seccomp().as_ref();
-    let around = ProcessContext { filter, filters: asked.filters, more_files: asked.more_files, state: &state };
-    let mut plan = program::build_pre_exec_plan(process, around, warnings)?;
-    set_linux_attributes(&mut plan.treatment, linux)?;
+    let context = ProcessContext { filter, filters: options.filters, more_files: options.more_files, state: &state };
+    let mut plan = program::build_pre_exec_plan(process, context, warnings)?;
+    set_linux_attributes(&mut plan.attributes, linux)?;
     Ok(Bundle {
         id: id.to_owned(),
         version: specification.version().clone(),
@@ -138,13 +138,13 @@ pub(super) fn convert_spec_to_bundle(
         read_only: root.readonly().unwrap_or(false),
         propagation: parse_rootfs_propagation(linux)?,
         time_offsets: format_time_offsets(linux, is_new(CLONE_NEWTIME))?,
-        hostname: specification.hostname().clone().filter(|_| own_names),
-        domainname: specification.domainname().clone().filter(|_| own_names),
+        hostname: specification.hostname().clone().filter(|_| has_new_uts),
+        domainname: specification.domainname().clone().filter(|_| has_new_uts),
         mounts: mounts
-            .map(|wanted| convert_mount(wanted, directory, (&users, &namespaces), warnings))
+            .map(|requested| convert_mount(requested, directory, (&users, &namespaces), warnings))
             .collect::<Result<_>>()?,
         users,
-        shared_root: (!is_new(CloneFlags::CLONE_NEWNS)).then(|| asked.place.join(SHARED_ROOT)),
+        shared_root: (!is_new(CloneFlags::CLONE_NEWNS)).then(|| options.state_dir.join(SHARED_ROOT)),
         links: net_devices_to_move(linux, &namespaces)?,
         namespaces,
         mount_label: selinux_mount_label(linux, warnings),
@@ -155,12 +155,12 @@ pub(super) fn convert_spec_to_bundle(
         plan,
         init: false,
         hooks: specification.hooks().clone().unwrap_or_default(),
-        cgroup: match asked.scope {
+        cgroup: match options.scope {
             Some(scope) => scope.cgroup_path()?,
             None => resolve_cgroup_path(id, linux.cgroups_path().as_deref())?,
         },
-        no_pivot: asked.no_pivot,
-        keeps_keyring: asked.keeps_keyring,
+        no_pivot: options.no_pivot,
+        keeps_keyring: options.keeps_keyring,
     })
 }
 
@@ -171,9 +171,9 @@ fn check_mount_and_hook_counts(specification: &Spec) -> Result<()> {
         let before = [hooks.prestart(), hooks.create_runtime(), hooks.create_container(), hooks.start_container()];
         before.into_iter().chain([hooks.poststart(), hooks.poststop()]).flatten().flatten().count()
     });
-    for (what, count, most) in [("mounts", mounts, MOUNTS_MAX), ("hooks", hooks, HOOKS_MAX)] {
-        if count > most {
-            let message = format!("the specification has {count} {what}, but the limit for a container is {most}");
+    for (kind, count, limit) in [("mounts", mounts, MOUNTS_MAX), ("hooks", hooks, HOOKS_MAX)] {
+        if count > limit {
+            let message = format!("the specification has {count} {kind}, but the limit for a container is {limit}");
             return Err(Error::Invalid(message));
         }
     }
@@ -189,7 +189,7 @@ fn validated_masked_paths(linux: &Linux) -> Result<Vec<String>> {
     }
 }
 
-/// The label of what is mounted, which means nothing where there is no SELinux.
+/// The SELinux mount label, which is meaningless on a host without SELinux.
 fn selinux_mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<String> {
     let label = linux.mount_label().clone().filter(|label| !label.is_empty())?;
     if program::has_selinux() {
@@ -201,14 +201,16 @@ fn selinux_mount_label(linux: &Linux, warnings: &mut Vec<String>) -> Option<Stri
 
 /// The host's network devices to move into the container, with their new names.
 fn net_devices_to_move(linux: &Linux, namespaces: &[Namespace]) -> Result<BTreeMap<String, String>> {
-    let wanted = linux.net_devices().iter().flatten();
-    let name_there = |device: &LinuxNetDevice| device.name().clone().filter(|name| !name.is_empty());
-    let links: BTreeMap<String, String> =
-        wanted.map(|(name, device)| (name.clone(), name_there(device).unwrap_or_else(|| name.clone()))).collect();
+    let requested = linux.net_devices().iter().flatten();
+    let name_in_container = |device: &LinuxNetDevice| device.name().clone().filter(|name| !name.is_empty());
+    let links: BTreeMap<String, String> = requested
+        .map(|(name, device)| (name.clone(), name_in_container(device).unwrap_or_else(|| name.clone())))
+        .collect();
     if !links.is_empty() && namespaces.iter().all(|namespace| namespace.kind != CloneFlags::CLONE_NEWNET) {
         return Err(Error::Invalid("linux.netDevices needs a network namespace that is not the caller's".to_owned()));
     }
-    let invalid = links.iter().flat_map(|(name, there)| [name, there]).find(|name| !is_valid_interface_name(name));
+    let invalid =
+        links.iter().flat_map(|(name, new_name)| [name, new_name]).find(|name| !is_valid_interface_name(name));
     match invalid {
         Some(name) => Err(Error::Invalid(format!("invalid network device name {name:?} in linux.netDevices"))),
         None => Ok(links),
@@ -223,13 +225,13 @@ fn is_valid_interface_name(name: &str) -> bool {
 
 /// The container's scope, where systemd manages the cgroups.
 pub(super) fn parse_systemd_scope(id: &str, specification: &Spec) -> Result<Scope> {
-    let wanted = specification.linux().as_ref().and_then(|linux| linux.cgroups_path().as_deref());
-    Ok(Scope::parse(id, wanted.and_then(Path::to_str).unwrap_or_default())?)
+    let requested = specification.linux().as_ref().and_then(|linux| linux.cgroups_path().as_deref());
+    Ok(Scope::parse(id, requested.and_then(Path::to_str).unwrap_or_default())?)
 }
 
 /// The container's cgroup: `cgroupsPath`, or its ID below the root cgroup.
-pub(super) fn resolve_cgroup_path(id: &str, wanted: Option<&Path>) -> Result<CgroupPath> {
-    let path = wanted.and_then(Path::to_str).filter(|path| !path.is_empty()).unwrap_or(id).trim_matches('/');
+pub(super) fn resolve_cgroup_path(id: &str, requested: Option<&Path>) -> Result<CgroupPath> {
+    let path = requested.and_then(Path::to_str).filter(|path| !path.is_empty()).unwrap_or(id).trim_matches('/');
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
     if name.is_empty() {
         return Err(Error::Invalid("linux.cgroupsPath is the root of all cgroups".to_owned()));
@@ -239,18 +241,18 @@ pub(super) fn resolve_cgroup_path(id: &str, wanted: Option<&Path>) -> Result<Cgr
 
 fn convert_namespaces(linux: &Linux) -> Result<Vec<Namespace>> {
     let mut found: Vec<Namespace> = Vec::new();
-    for wanted in linux.namespaces().iter().flatten() {
-        let kind = CloneFlags::from_bits_retain(wanted.typ() as i32);
-        let name = wanted.typ().to_string();
+    for requested in linux.namespaces().iter().flatten() {
+        let kind = CloneFlags::from_bits_retain(requested.typ() as i32);
+        let name = requested.typ().to_string();
         if found.iter().any(|other| other.kind == kind) {
             return Err(Error::Invalid(format!("there are two {name} namespaces")));
         }
-        let path = wanted.path().clone().filter(|path| !path.as_os_str().is_empty());
+        let path = requested.path().clone().filter(|path| !path.as_os_str().is_empty());
         found.push(Namespace { name, kind, path });
     }
     let is_new = |kind| found.iter().any(|namespace: &Namespace| namespace.kind == kind && namespace.path.is_none());
     if is_new(CloneFlags::CLONE_NEWUSER) && !is_new(CloneFlags::CLONE_NEWNS) {
-        // Its root has no rights in any other.
+        // Root in a new user namespace has no privileges in any existing mount namespace.
         return Err(Error::Invalid("a new user namespace needs a new mount namespace".to_owned()));
     }
     Ok(found)
@@ -278,43 +280,43 @@ fn user_namespace_id_maps(linux: &Linux, namespaces: &[Namespace]) -> Result<Opt
 }
 
 fn check_hostname_needs_uts(specification: &Spec, namespaces: &[Namespace]) -> Result<()> {
-    let has_own = namespaces.iter().any(|namespace| namespace.kind == CloneFlags::CLONE_NEWUTS);
-    let given = |name: &Option<String>| name.as_ref().is_some_and(|name| !name.is_empty());
-    if !has_own && (given(specification.hostname()) || given(specification.domainname())) {
+    let has_uts = namespaces.iter().any(|namespace| namespace.kind == CloneFlags::CLONE_NEWUTS);
+    let is_set = |name: &Option<String>| name.as_ref().is_some_and(|name| !name.is_empty());
+    if !has_uts && (is_set(specification.hostname()) || is_set(specification.domainname())) {
         return Err(Error::Invalid("unable to set hostname without a private UTS namespace".to_owned()));
     }
     Ok(())
 }
 
 fn parse_rootfs_propagation(linux: &Linux) -> Result<Option<nix::mount::MsFlags>> {
-    let Some(word) = linux.rootfs_propagation().as_deref().filter(|word| !word.is_empty()) else { return Ok(None) };
-    match options::parse_propagation_flags(word) {
+    let Some(mode) = linux.rootfs_propagation().as_deref().filter(|mode| !mode.is_empty()) else { return Ok(None) };
+    match options::parse_propagation_flags(mode) {
         Some(flags) => Ok(Some(flags)),
-        None => Err(Error::Invalid(format!("invalid rootfsPropagation {word:?}"))),
+        None => Err(Error::Invalid(format!("invalid rootfsPropagation {mode:?}"))),
     }
 }
 
-fn format_time_offsets(linux: &Linux, own: bool) -> Result<String> {
+fn format_time_offsets(linux: &Linux, has_new_timens: bool) -> Result<String> {
     let offsets = linux.time_offsets().iter().flatten();
     let line = |(clock, offset): (&String, &oci_spec::runtime::LinuxTimeOffset)| {
         format!("{clock} {} {}\n", offset.secs().unwrap_or(0), offset.nanosecs().unwrap_or(0))
     };
     let lines: String = offsets.map(line).collect();
-    if !lines.is_empty() && !own {
+    if !lines.is_empty() && !has_new_timens {
         return Err(Error::Invalid("linux.timeOffsets needs a time namespace of the container's own".to_owned()));
     }
     Ok(lines)
 }
 
 /// Sets the process attributes that apply to every process of the container.
-pub(super) fn set_linux_attributes(treatment: &mut ProcessAttributes, linux: &Linux) -> Result<()> {
-    treatment.personality = convert_personality(linux)?;
-    treatment.memory = linux.memory_policy().as_ref().map(convert_memory_policy).transpose()?;
+pub(super) fn set_linux_attributes(attributes: &mut ProcessAttributes, linux: &Linux) -> Result<()> {
+    attributes.personality = convert_personality(linux)?;
+    attributes.memory = linux.memory_policy().as_ref().map(convert_memory_policy).transpose()?;
     Ok(())
 }
 
-fn convert_memory_policy(wanted: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
-    let mode = match wanted.mode() {
+fn convert_memory_policy(requested: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
+    let mode = match requested.mode() {
         MemoryPolicyModeType::MpolDefault => 0,
         MemoryPolicyModeType::MpolPreferred => 1,
         MemoryPolicyModeType::MpolBind => 2,
@@ -329,25 +331,25 @@ fn convert_memory_policy(wanted: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
         MemoryPolicyFlagType::MpolFStaticNodes => 1 << 15,
     };
     Ok(MemoryPolicy {
-        mode: wanted.flags().iter().flatten().fold(mode, |mode, next| mode | flag(next)),
-        nodes: parse_bitmask(wanted.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
+        mode: requested.flags().iter().flatten().fold(mode, |mode, next| mode | flag(next)),
+        nodes: parse_bitmask(requested.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
     })
 }
 
 fn convert_personality(linux: &Linux) -> Result<Option<u64>> {
-    let Some(wanted) = linux.personality() else { return Ok(None) };
-    if wanted.flags().as_ref().is_some_and(|flags| !flags.is_empty()) {
+    let Some(requested) = linux.personality() else { return Ok(None) };
+    if requested.flags().as_ref().is_some_and(|flags| !flags.is_empty()) {
         return Err(Error::NotSupported("linux.personality.flags".to_owned()));
     }
-    Ok(Some(match wanted.domain() {
+    Ok(Some(match requested.domain() {
         LinuxPersonalityDomain::PerLinux => 0,
         LinuxPersonalityDomain::PerLinux32 => PER_LINUX32,
     }))
 }
 
-fn convert_device(wanted: &LinuxDevice) -> Result<Node> {
-    let path = wanted.path().display().to_string();
-    let kind = match wanted.typ() {
+fn convert_device(requested: &LinuxDevice) -> Result<Node> {
+    let path = requested.path().display().to_string();
+    let kind = match requested.typ() {
         LinuxDeviceType::B => SFlag::S_IFBLK,
         LinuxDeviceType::C | LinuxDeviceType::U => SFlag::S_IFCHR,
         LinuxDeviceType::P => SFlag::S_IFIFO,
@@ -356,29 +358,29 @@ fn convert_device(wanted: &LinuxDevice) -> Result<Node> {
     let number = |number: i64| u64::try_from(number).unwrap_or(0);
     Ok(Node {
         kind,
-        major: number(wanted.major()),
-        minor: number(wanted.minor()),
-        mode: wanted.file_mode().unwrap_or(0o666) & 0o7777,
-        uid: wanted.uid().unwrap_or(0),
-        gid: wanted.gid().unwrap_or(0),
+        major: number(requested.major()),
+        minor: number(requested.minor()),
+        mode: requested.file_mode().unwrap_or(0o666) & 0o7777,
+        uid: requested.uid().unwrap_or(0),
+        gid: requested.gid().unwrap_or(0),
         path,
     })
 }
 
 fn convert_mount(
-    wanted: &Wanted,
+    requested: &Wanted,
     directory: &Path,
     container: (&Option<IdMaps>, &[Namespace]),
     warnings: &mut Vec<String>,
 ) -> Result<Mount> {
-    let target = wanted.destination().display().to_string();
-    let mut options = Options::parse(wanted.options().as_deref().unwrap_or_default());
-    let kind = wanted.typ().clone().unwrap_or_default();
+    let target = requested.destination().display().to_string();
+    let mut options = Options::parse(requested.options().as_deref().unwrap_or_default());
+    let kind = requested.typ().clone().unwrap_or_default();
     if kind == "bind" {
         options.bind = options.bind.or(Some(false));
     }
-    let source = wanted.source().clone();
-    let what = match kind.as_str() {
+    let source = requested.source().clone();
+    let source_kind = match kind.as_str() {
         _ if options.bind.is_some() => {
             let source = source.ok_or_else(|| Error::Invalid(format!("the bind mount {target} has no source")))?;
             if !options.data.is_empty() {
@@ -389,7 +391,7 @@ fn convert_mount(
             }
             MountSourceKind::Bind {
                 source: directory.join(source),
-                ids: idmapped_mount_ids(wanted, &mut options, container)?,
+                ids: idmapped_mount_ids(requested, &mut options, container)?,
             }
         }
         "" => return Err(Error::Invalid(format!("the mount {target} has no type"))),
@@ -399,28 +401,28 @@ fn convert_mount(
             kind,
         },
     };
-    if options.maps_ids.is_some() && !matches!(what, MountSourceKind::Bind { .. }) {
+    if options.maps_ids.is_some() && !matches!(source_kind, MountSourceKind::Bind { .. }) {
         return Err(Error::NotSupported(format!("mapping the ids of {target}, which is no bind mount,")));
     }
-    Ok(Mount { target, what, options })
+    Ok(Mount { target, source_kind, options })
 }
 
 /// The ID mapping of an idmapped bind mount: its own or, if only the option is given, the container's.
 fn idmapped_mount_ids(
-    wanted: &Wanted,
+    requested: &Wanted,
     options: &mut Options,
     (maps, namespaces): (&Option<IdMaps>, &[Namespace]),
 ) -> Result<Option<Ids>> {
-    let own = IdMaps {
-        users: convert_id_mappings(wanted.uid_mappings()),
-        groups: convert_id_mappings(wanted.gid_mappings()),
+    let mount_maps = IdMaps {
+        users: convert_id_mappings(requested.uid_mappings()),
+        groups: convert_id_mappings(requested.gid_mappings()),
     };
-    if !own.users.is_empty() && !own.groups.is_empty() {
+    if !mount_maps.users.is_empty() && !mount_maps.groups.is_empty() {
         options.maps_ids = options.maps_ids.or(Some(false));
-        return Ok(Some(Ids::Maps(own)));
+        return Ok(Some(Ids::Maps(mount_maps)));
     }
-    let target = wanted.destination().display();
-    if !own.users.is_empty() || !own.groups.is_empty() {
+    let target = requested.destination().display();
+    if !mount_maps.users.is_empty() || !mount_maps.groups.is_empty() {
         return Err(Error::Invalid(format!("the mount {target} needs uidMappings and gidMappings")));
     }
     if options.maps_ids.is_none() {
@@ -451,29 +453,29 @@ mod tests {
         change(&mut text);
         fs::write(directory.path().join("config.json"), text.to_string()).unwrap();
         let specification = load_config_json(directory.path())?;
-        let asked = BundleOptions {
+        let options = BundleOptions {
             filters: directory.path(),
             more_files: &[],
             no_pivot: false,
             keeps_keyring: false,
             scope: None,
-            place: Path::new("/place"),
+            state_dir: Path::new("/place"),
         };
         let mut warnings = Vec::new();
-        Ok((convert_spec_to_bundle("box", directory.path(), &specification, asked, &mut warnings)?, warnings))
+        Ok((convert_spec_to_bundle("box", directory.path(), &specification, options, &mut warnings)?, warnings))
     }
 
     #[test]
-    fn the_template_is_a_bundle() {
+    fn oci_spec_template_converts_without_warnings() {
         let (bundle, warnings) = bundle(|_| {}).unwrap();
         assert_eq!(warnings, Vec::<String>::new());
         assert_eq!(bundle.cgroup, CgroupPath { parent: "/".to_owned(), name: "box".to_owned() });
-        assert_eq!(bundle.mounts.last().unwrap().what, MountSourceKind::Cgroups);
+        assert_eq!(bundle.mounts.last().unwrap().source_kind, MountSourceKind::Cgroups);
         assert!(bundle.read_only && bundle.hostname.is_some());
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_its_name() {
+    fn invalid_oci_spec_errors_name_the_problem() {
         type Change = fn(&mut Value);
         let changes: [(Change, &str); 20] = [
             (|text| text["mounts"] = vec![text["mounts"][0].clone(); MOUNTS_MAX + 1].into(), "10001 mounts"),
@@ -525,35 +527,35 @@ mod tests {
     }
 
     #[test]
-    fn hostile_bundles_are_understood_or_refused() {
-        let mut sound: Value = serde_json::from_str(crate::oci::TEMPLATE).unwrap();
-        sound["hooks"] = json!({ "poststop": [{ "path": "/bin/true", "args": ["true"], "timeout": 1 }] });
-        sound["linux"]["devices"] = json!([{ "path": "/dev/x", "type": "c", "major": 1, "minor": 3, "fileMode": 438 }]);
+    fn hostile_oci_bundles_are_converted_or_rejected() {
+        let mut valid: Value = serde_json::from_str(crate::oci::TEMPLATE).unwrap();
+        valid["hooks"] = json!({ "poststop": [{ "path": "/bin/true", "args": ["true"], "timeout": 1 }] });
+        valid["linux"]["devices"] = json!([{ "path": "/dev/x", "type": "c", "major": 1, "minor": 3, "fileMode": 438 }]);
         let value = json!({ "index": 0, "value": 1, "op": "SCMP_CMP_EQ" });
         let rule = json!({ "names": ["mkdir"], "action": "SCMP_ACT_ERRNO", "args": [value] });
-        sound["linux"]["seccomp"] = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] });
-        bundle(|text| text.clone_from(&sound)).unwrap();
-        skep_test_support::fuzz_json::each(&sound, |hostile| _ = bundle(|text| *text = hostile));
+        valid["linux"]["seccomp"] = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] });
+        bundle(|text| text.clone_from(&valid)).unwrap();
+        skep_test_support::fuzz_json::each(&valid, |hostile| _ = bundle(|text| *text = hostile));
     }
 
     #[test]
-    fn memory_comes_from_the_nodes_that_are_named() {
+    fn oci_memory_policy_converts_mode_flags_and_nodes() {
         let (bundle, _) = bundle(|text| {
             let flags = json!(["MPOL_F_STATIC_NODES"]);
             text["linux"]["memoryPolicy"] = json!({ "mode": "MPOL_BIND", "nodes": "0,2", "flags": flags });
         })
         .unwrap();
-        let memory = bundle.plan.treatment.memory.unwrap();
+        let memory = bundle.plan.attributes.memory.unwrap();
         assert_eq!((memory.mode, memory.nodes[0]), (2 | 1 << 15, 5));
     }
 
     #[test]
-    fn the_schedulers_flags_are_read_by_the_specifications_names() {
+    fn oci_scheduler_flags_are_parsed_by_spec_names() {
         let scheduler = |flag: &str| {
             bundle(|text| text["process"]["scheduler"] = json!({ "policy": "SCHED_FIFO", "flags": [flag] }))
         };
         for (name, flag) in [("SCHED_FLAG_RESET_ON_FORK", 1), ("SCHED_FLAG_DL_OVERRUN", 4)] {
-            assert_eq!(scheduler(name).unwrap().0.plan.treatment.scheduling.unwrap().flags, flag);
+            assert_eq!(scheduler(name).unwrap().0.plan.attributes.scheduling.unwrap().flags, flag);
         }
         assert!(
             crate::error_chain::DisplayChain(&scheduler("SCHED_FLAG_WISH").unwrap_err()).to_string().contains("WISH")
@@ -561,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_is_left_out_with_a_word_where_nothing_is_labelled() {
+    fn mount_label_is_dropped_with_warning_without_selinux() {
         let (bundle, warnings) =
             bundle(|text| text["linux"]["mountLabel"] = json!("system_u:object_r:x_t:s0")).unwrap();
         assert_eq!(bundle.mount_label.is_some(), program::has_selinux());
@@ -569,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_without_ids_of_its_own_has_the_containers() {
+    fn idmapped_mount_defaults_to_container_id_mappings() {
         let (bundle, _) = bundle(|text| {
             let ids = json!([{ "containerID": 0, "hostID": 7, "size": 1 }]);
             text["linux"]["namespaces"].as_array_mut().unwrap().push(json!({ "type": "user" }));
@@ -578,7 +580,7 @@ mod tests {
             text["mounts"][0] = json!({ "destination": "/x", "source": "x", "options": ["bind", "idmap"] });
         })
         .unwrap();
-        let MountSourceKind::Bind { source, ids: Some(Ids::Maps(maps)) } = &bundle.mounts[0].what else {
+        let MountSourceKind::Bind { source, ids: Some(Ids::Maps(maps)) } = &bundle.mounts[0].source_kind else {
             panic!("{bundle:?}")
         };
         assert_eq!(source, &bundle.directory.join("x"));

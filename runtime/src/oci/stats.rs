@@ -8,7 +8,7 @@ use super::record::Status;
 use crate::kernel::cgroup::Paths;
 
 impl Containers {
-    /// What a container uses now: an event of the type `stats`.
+    /// A container's current resource usage, as an event of type `stats`.
     ///
     /// # Errors
     /// [`Error::WrongState`] once it has stopped.

@@ -1,7 +1,7 @@
 //! Container configuration: all options of `create`, `run` and `update`.
 //!
-//! Written by `cli` (or the swarm's executor), stored in config.json as it came, together with
-//! what the image added. Unknown fields are tolerated, missing ones are their defaults.
+//! Built by `cli` (or the swarm executor) and stored unchanged in config.json, together with the settings from the image. Unknown fields
+//! are tolerated; missing fields get their defaults.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -22,7 +22,7 @@ pub(crate) const VERSION: u32 = 1;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerConfig {
-    /// The image: a reference, an id or the beginning of an id. It has to be on this machine.
+    /// The image: a reference, an ID or an ID prefix. It must be present on this host.
     pub image: String,
     /// A preassigned ID of 64 hexadecimal digits; `None` generates one.
     pub id: Option<String>,
@@ -30,8 +30,8 @@ pub struct ContainerConfig {
     pub name: Option<String>,
     /// Arguments; empty for the image's.
     pub cmd: Vec<String>,
-    /// Program and first arguments; `None` for the image's, `Some` of nothing (or of one empty
-    /// string) for none. When given, the image's `cmd` is not used.
+    /// The executable and its first arguments; `None` uses the image's, and an empty list (or one empty string) means none. When set, the
+    /// image's `cmd` is not used.
     pub entrypoint: Option<Vec<String>>,
     /// `NAME=value`; a `NAME` alone removes the image's.
     pub env: Vec<String>,
@@ -62,7 +62,7 @@ pub struct ContainerConfig {
     pub attach_stderr: bool,
     /// Labels; the image's are added.
     pub labels: BTreeMap<String, String>,
-    /// What is mounted.
+    /// The mounts.
     pub mounts: Vec<MountSpec>,
     /// In-memory files. Their contents are supplied at each start: [`Runtime::start_with`](crate::Runtime::start_with).
     pub memory_files: Vec<MemoryFile>,
@@ -71,9 +71,9 @@ pub struct ContainerConfig {
     pub secret_env: Vec<String>,
     /// `--volumes-from`: container, optionally `:ro`.
     pub volumes_from: Vec<String>,
-    /// Which network.
+    /// The network mode.
     pub network: NetworkMode,
-    /// Networks to join; none with [`NetworkMode::Endpoints`] is the default bridge.
+    /// Networks to join; an empty list with [`NetworkMode::Endpoints`] means the default bridge.
     pub endpoints: Vec<EndpointConfig>,
     /// Published ports.
     pub ports: Vec<PortMapping>,
@@ -81,9 +81,9 @@ pub struct ContainerConfig {
     pub publish_all: bool,
     /// Exposed ports (`80/tcp`); the image's are added.
     pub exposed_ports: Vec<String>,
-    /// When to start it again.
+    /// The restart policy.
     pub restart: RestartPolicy,
-    /// Remove it once it has ended.
+    /// Remove the container when it exits.
     pub auto_remove: bool,
     /// Limits.
     pub limits: Limits,
@@ -104,7 +104,7 @@ pub struct ContainerConfig {
     pub read_only_paths: Option<Vec<String>>,
     /// Health check; `None` for the image's.
     pub health: Option<HealthCheck>,
-    /// Signal that asks it to stop; `None` for the image's, else SIGTERM.
+    /// The stop signal; `None` for the image's, else SIGTERM.
     pub stop_signal: Option<String>,
     /// Seconds until a stop becomes a kill; `None` for the image's, else 10; -1 is never.
     pub stop_timeout: Option<i64>,
@@ -128,7 +128,7 @@ pub struct ContainerConfig {
     pub shm_size: Option<u64>,
     /// `--storage-opt`: `size` limits the writable layer.
     pub storage_opt: BTreeMap<String, String>,
-    /// More groups.
+    /// Supplementary groups.
     pub group_add: Vec<String>,
     /// Devices.
     pub devices: Vec<Device>,
@@ -146,7 +146,7 @@ pub struct ContainerConfig {
     pub cgroupns_mode: String,
     /// `--userns`: empty for the host's default, `host`, or `auto` for a private ID range, sized by `auto:size=NUMBER`.
     pub userns_mode: String,
-    /// Cgroup below which this container's is made; `None` for the node's.
+    /// The parent cgroup; `None` for the node's default.
     pub cgroup_parent: Option<String>,
     /// Annotations, for `inspect`.
     pub annotations: BTreeMap<String, String>,
@@ -155,10 +155,10 @@ pub struct ContainerConfig {
     pub request: Option<serde_json::Value>,
 }
 
-/// A mount as asked for.
+/// A mount as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountSpec {
-    /// What kind, and where from.
+    /// The mount type and source.
     #[serde(flatten)]
     pub kind: MountType,
     /// Absolute path inside the container.
@@ -176,13 +176,13 @@ pub enum MountType {
     Bind {
         /// Absolute path on the host.
         source: PathBuf,
-        /// Make the directory when it is missing (`-v` does, `--mount` does not).
+        /// Create the directory if it is missing (`-v` does, `--mount` does not).
         #[serde(default)]
         create_source: bool,
         /// `rprivate`, `rslave`…; empty is `rprivate`.
         #[serde(default)]
         propagation: String,
-        /// Leave out what is mounted below.
+        /// Exclude submounts.
         #[serde(default)]
         non_recursive: bool,
         /// Submounts stay writable even if this mount is read-only.
@@ -194,7 +194,7 @@ pub enum MountType {
     },
     /// A volume.
     Volume {
-        /// Its name; empty for a new one with a made-up name.
+        /// The volume name; empty for a new anonymous volume.
         #[serde(default)]
         name: String,
         /// Do not fill an empty volume from the image.
@@ -223,24 +223,24 @@ pub enum MountType {
     },
     /// A file system in memory.
     Tmpfs {
-        /// Comma-separated options as of mount(8).
+        /// Comma-separated options, as in mount(8).
         #[serde(default)]
         options: String,
     },
 }
 
-/// Which network a container has.
+/// A container's network mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
-    /// The ones listed as endpoints, or the default bridge.
+    /// The networks listed as endpoints, or the default bridge.
     #[default]
     Endpoints,
-    /// The host's.
+    /// The host's network namespace.
     Host,
     /// A loopback and nothing else.
     None,
-    /// Another container's: name or id.
+    /// The network namespace of another container, by name or ID.
     Container(String),
 }
 
@@ -257,7 +257,7 @@ pub struct EndpointConfig {
     /// The name of a local network that was given by ID, for `inspect` and `ps`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_name: Option<String>,
-    /// Address; overlays: given by the cluster.
+    /// The IPv4 address; on overlays, the cluster assigns it.
     pub address: Option<Ipv4Addr>,
     /// Whether the swarm chose `address`, so that it is not part of the configuration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -267,10 +267,10 @@ pub struct EndpointConfig {
     pub driver_options: BTreeMap<String, String>,
     /// IPv6 address, on local networks that have them.
     pub ipv6_address: Option<Ipv6Addr>,
-    /// Link-local addresses besides those.
+    /// Additional link-local addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub link_local: Vec<IpAddr>,
-    /// What its interface there is called; `None` for `eth0` and so on.
+    /// The interface name in the container; `None` for `eth0` and so on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
     /// Kernel parameters of that interface, with `IFNAME` for its name.
@@ -326,13 +326,13 @@ pub struct Limits {
     pub cgroup: CgroupLimits,
 }
 
-/// Where output goes.
+/// The log driver and its options.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogConfig {
     /// One of [`LOG_DRIVERS`](crate::LOG_DRIVERS) or `none`; empty is `json-file`.
     pub driver: String,
-    /// As of `--log-opt`.
+    /// The `--log-opt` options.
     pub options: BTreeMap<String, String>,
 }
 
@@ -355,7 +355,7 @@ pub struct ContainerRecord {
     pub created: Timestamp,
     /// `sha256:…`.
     pub image_id: String,
-    /// What was asked for.
+    /// The configuration as requested.
     pub config: ContainerConfig,
     /// The configuration after applying the image's settings and the defaults.
     pub resolved: ResolvedConfig,
@@ -430,7 +430,7 @@ pub struct MountPoint {
     /// Read only.
     #[serde(default)]
     pub read_only: bool,
-    /// Made for this container alone: removed with it (`rm -v`, `--rm`).
+    /// Created for this container alone, and removed with it (`rm -v`, `--rm`).
     #[serde(default)]
     pub anonymous: bool,
 }
@@ -442,12 +442,12 @@ mod tests {
     use skep_test_support::formats;
 
     #[test]
-    fn nothing_is_left_out_of_a_record_that_another_release_has_written() {
+    fn container_config_json_from_another_release_is_read_without_loss() {
         formats::read::<ContainerRecord>(include_str!("../../tests/formats/config.json"));
     }
 
     #[test]
-    fn limits_and_ulimits_are_read_as_they_were_always_written() {
+    fn stored_limits_and_ulimits_keep_their_json_format() {
         let written = serde_json::json!({
             "memory": 67108864, "memory_reservation": null, "memory_swap": -1, "nano_cpus": 1500000000,
             "cpu_quota": null, "cpu_period": null, "cpu_shares": u64::MAX, "cpuset_cpus": "0-1", "cpuset_mems": null,

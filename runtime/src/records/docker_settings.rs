@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_elsewhere_is_named_with_the_place() {
+    fn ignored_daemon_json_settings_warn_with_the_alternative() {
         let text = br#"{
             "userns-remap": "default", "live-restore": true, "insecure-registries": [], "init": false,
             "log-opts": {"max-size": "10m"}, "log-driver": "json-file", "registry-mirrors": ["https://mirror"]
@@ -98,13 +98,13 @@ mod tests {
     }
 
     #[test]
-    fn pools_are_taken_as_far_as_they_can_be() {
+    fn daemon_json_address_pools_skip_unusable_entries_with_warnings() {
         let text = br#"{"default-address-pools": [
             {"base": "10.7.0.0/16", "size": 24}, {"base": "fd00::/48", "size": 64}, {"base": "10.8.0.0/16", "size": 8}, 5
         ]}"#;
-        let taken: Vec<Option<Pool>> = parse_pools(&serde_json::from_slice(text).unwrap_or_default()).collect();
-        assert_eq!(taken, ["10.7.0.0/16".parse().ok().and_then(|base| Pool::new(base, 24)), None, None, None]);
-        let said = ignored_setting_warnings(&daemon_json::parse(text).unwrap_or_default());
-        assert!(taken[0].is_some() && said.len() == 3 && said[0].contains("entry 2 of"), "{said:?}");
+        let pools: Vec<Option<Pool>> = parse_pools(&serde_json::from_slice(text).unwrap_or_default()).collect();
+        assert_eq!(pools, ["10.7.0.0/16".parse().ok().and_then(|base| Pool::new(base, 24)), None, None, None]);
+        let warnings = ignored_setting_warnings(&daemon_json::parse(text).unwrap_or_default());
+        assert!(pools[0].is_some() && warnings.len() == 3 && warnings[0].contains("entry 2 of"), "{warnings:?}");
     }
 }

@@ -15,14 +15,14 @@ use crate::records::config::{ContainerRecord, MountPoint, NetworkMode};
 use crate::records::state::{ContainerState, LivenessCache};
 use crate::runtime::Runtime;
 
-/// One container, in short.
+/// A summary of one container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerSummary {
     /// 64 hexadecimal digits.
     pub id: String,
     /// Its name.
     pub name: String,
-    /// The image, as it was asked for.
+    /// The image as the user specified it.
     pub image: String,
     /// `sha256:…`.
     pub image_id: String,
@@ -36,7 +36,7 @@ pub struct ContainerSummary {
     pub exposed: Vec<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Which network it has.
+    /// Its network mode.
     pub network: NetworkMode,
     /// Names of its networks.
     pub networks: Vec<String>,
@@ -63,7 +63,7 @@ impl ContainerSummary {
 /// next process.
 #[derive(Debug)]
 pub(crate) struct CachedContainer {
-    /// Without its networks.
+    /// The summary, without the network sandbox.
     pub(crate) summary: ContainerSummary,
     pub(crate) auto_remove: bool,
     pub(crate) shim: LivenessCache,
@@ -94,16 +94,16 @@ impl Serialize for CachedContainer {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let it = &self.summary;
         let origin = (&it.id, &it.name, &it.image, &it.image_id, &it.command, it.created);
-        let more = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
-        (origin, more, &it.links, &it.state, self.auto_remove, self.shim.pidfd_inode()).serialize(serializer)
+        let settings = (&it.exposed, it.publishes, &it.labels, &it.network, &it.networks, &it.mounts, &it.annotations);
+        (origin, settings, &it.links, &it.state, self.auto_remove, self.shim.pidfd_inode()).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for CachedContainer {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (origin, more, links, state, auto_remove, mark) = Deserialize::deserialize(deserializer)?;
+        let (origin, settings, links, state, auto_remove, inode) = Deserialize::deserialize(deserializer)?;
         let (id, name, image, image_id, command, created) = origin;
-        let (exposed, publishes, labels, network, networks, mounts, annotations) = more;
+        let (exposed, publishes, labels, network, networks, mounts, annotations) = settings;
         let summary = ContainerSummary {
             id,
             name,
@@ -122,7 +122,7 @@ impl<'de> Deserialize<'de> for CachedContainer {
             annotations,
             links,
         };
-        Ok(Self { summary, auto_remove, shim: LivenessCache::with_pidfd_inode(mark), record: OnceLock::new() })
+        Ok(Self { summary, auto_remove, shim: LivenessCache::with_pidfd_inode(inode), record: OnceLock::new() })
     }
 }
 
@@ -145,7 +145,7 @@ impl Runtime {
     /// The state cannot be read.
     pub fn list_with_networks(&self, all: bool) -> Result<Vec<ContainerSummary>> {
         let mut summaries = self.load_container_summaries(all)?;
-        // One by one where one of them is damaged.
+        // If a sandbox record is corrupt, fall back to loading them individually.
         let one_by_one =
             |_| summaries.iter().filter_map(|found| self.load_network_sandbox(&found.id)).map(Arc::new).collect();
         let sandboxes: Vec<Arc<Sandbox>> = self.net().sandboxes().unwrap_or_else(one_by_one);
@@ -173,7 +173,7 @@ impl Runtime {
     }
 }
 
-/// A container in short, without its networks.
+/// Builds a container's summary, without its network sandbox.
 pub(crate) fn summarize_container(record: &ContainerRecord, state: ContainerState) -> ContainerSummary {
     ContainerSummary {
         command: command_line(record.resolved.entrypoint.iter().chain(&record.resolved.cmd)),
@@ -195,13 +195,13 @@ pub(crate) fn summarize_container(record: &ContainerRecord, state: ContainerStat
     }
 }
 
-/// Arguments with a space have quotes, the program has none.
-fn command_line<'a>(words: impl Iterator<Item = &'a String>) -> String {
-    let shown = words.enumerate().map(|(place, word)| match place > 0 && word.contains(' ') {
-        true => format!("'{word}'"),
-        false => word.clone(),
+/// Arguments that contain a space are quoted; the executable never is.
+fn command_line<'a>(args: impl Iterator<Item = &'a String>) -> String {
+    let quoted = args.enumerate().map(|(index, arg)| match index > 0 && arg.contains(' ') {
+        true => format!("'{arg}'"),
+        false => arg.clone(),
     });
-    shown.collect::<Vec<_>>().join(" ")
+    quoted.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -209,12 +209,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_shown_as_docker_shows_it() {
-        for (words, shown) in [
+    fn ps_command_column_quotes_arguments_like_docker() {
+        for (args, expected) in [
             (["sh", "-c", "echo out; exit 3"], "sh -c 'echo out; exit 3'"),
             (["/my program", "it's", "a b"], "/my program it's 'a b'"),
         ] {
-            assert_eq!(command_line(words.map(str::to_owned).iter()), shown);
+            assert_eq!(command_line(args.map(str::to_owned).iter()), expected);
         }
     }
 }

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delay_doubles_up_to_a_minute_and_falls_back() {
+    fn restart_delay_doubles_up_to_a_minute_and_resets_after_long_uptime() {
         let mut backoff = Backoff::default();
         let short = Duration::from_secs(1);
         let delays: Vec<u128> = (0..12).map(|_| backoff.next_delay(short).as_millis()).collect();
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn each_policy_decides_as_docker_does() {
+    fn restart_policies_decide_like_docker() {
         assert!(!should_restart(RestartPolicy::No, 1, 0));
         assert!(should_restart(RestartPolicy::Always, 0, 1000));
         assert!(should_restart(RestartPolicy::UnlessStopped, 0, 0));

@@ -55,7 +55,7 @@ pub struct Roots {
     pub root: PathBuf,
     /// Lost at a reboot (`--run-root`, /run/skep).
     pub run_root: PathBuf,
-    /// Cgroup below which containers' cgroups are made (`--cgroup-parent`, /skep). Absolute.
+    /// The absolute path of the containers' parent cgroup (`--cgroup-parent`, /skep).
     pub cgroup_parent: String,
 }
 
@@ -293,8 +293,7 @@ impl ContainerPaths {
         self.run.join(API_SOCKET)
     }
 
-    /// Removes the live directory. The mount point is never descended into: whatever might still be
-    /// mounted there is the user's.
+    /// Removes the run directory. Never descends into the mount point: anything still mounted there is the user's data.
     pub(crate) fn remove_run_directory(&self) -> Result<()> {
         files::remove_file_and_temporary(&self.launch_file())?;
         files::remove_file_and_temporary(&self.legacy_launch_file())?;
@@ -304,7 +303,7 @@ impl ContainerPaths {
         files::remove_tree(&self.bundle())?;
         files::remove_tree(&self.libcontainer_state_dir())?;
         unmount(&self.shared_memory())?;
-        // Below images without layers, in containers that an earlier release has started.
+        // Earlier releases created this as the lower directory for images without layers.
         let empty = self.run.join("empty");
         for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &empty, &self.run] {
             match std::fs::remove_dir(directory) {
@@ -339,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cgroup_is_below_the_root_however_it_is_written() {
+    fn cgroup_parent_is_made_absolute_and_cannot_escape_root() {
         for (written, path) in [("own.slice", "/own.slice"), ("a/b/", "/a/b"), ("/skep", "/skep"), ("/", "/")] {
             assert_eq!(normalize_cgroup_parent(written).unwrap(), path);
         }
@@ -348,21 +347,21 @@ mod tests {
     }
 
     #[test]
-    fn what_others_have_written_is_not_believed() {
+    fn state_directories_owned_by_another_user_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let place = |name: &str| directory.path().join(name);
-        let roots = Roots { root: place("root"), run_root: place("run"), ..Roots::default() };
+        let path_of = |name: &str| directory.path().join(name);
+        let roots = Roots { root: path_of("root"), run_root: path_of("run"), ..Roots::default() };
         roots.ensure_owned_directories().unwrap();
         roots.ensure_owned_directories().unwrap();
-        for (anothers, flag) in [(&roots.run_root, "--run-root"), (&roots.root, "--root")] {
-            std::os::unix::fs::chown(anothers, Some(1000), None).unwrap();
+        for (foreign_dir, flag) in [(&roots.run_root, "--run-root"), (&roots.root, "--root")] {
+            std::os::unix::fs::chown(foreign_dir, Some(1000), None).unwrap();
             let refusal = roots.ensure_owned_directories().unwrap_err().to_string();
             assert!(refusal.ends_with(&format!("another user: choose a {flag} of your own")), "{refusal}");
         }
     }
 
     #[test]
-    fn what_a_killed_writer_left_does_not_keep_the_run_directory() {
+    fn run_directory_is_removed_despite_leftover_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let run = directory.path().join("run");
         let paths = ContainerPaths { directory: directory.path().join("container"), run, id: "c".to_owned() };

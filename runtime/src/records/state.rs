@@ -1,8 +1,7 @@
 //! A container's runtime state: state.json.
 //!
-//! Written by the shim while it lives, else by a command under the container's lock; read by
-//! everyone without a lock, since it is replaced by rename. Invariant: a state that says
-//! `Running` is only believed while its shim lives.
+//! Written by the shim while it is alive, otherwise by a command that holds the container's lock. Readers need no lock, since the file is
+//! replaced by rename. Invariant: a `Running` state is only trusted while its shim is alive.
 
 pub use crate::kernel::process::ProcessId;
 
@@ -73,7 +72,7 @@ impl fmt::Display for Status {
 #[derive(Debug, Default)]
 pub(crate) struct LivenessCache {
     is_known: AtomicBool,
-    held: OnceLock<OwnedFd>,
+    pidfd: OnceLock<OwnedFd>,
     mark: OnceLock<u64>,
 }
 
@@ -92,28 +91,28 @@ impl LivenessCache {
     /// As [`ProcessId::is_alive`], for the same process each time. From the second call on, a pidfd is kept open and
     /// polled.
     pub(crate) fn is_alive(&self, process: ProcessId) -> bool {
-        if let Some(held) = self.held.get() {
-            return is_pidfd_alive(held);
+        if let Some(pidfd) = self.pidfd.get() {
+            return is_pidfd_alive(pidfd);
         }
-        // Before it is told apart from a later one of the same number.
-        let held = Pid::from_raw(process.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let Some(held) = held else { return process.is_alive() };
-        let inode = fstat(&held).ok().map(|found| found.st_ino);
+        // Open the pidfd before checking that the PID has not been reused.
+        let pidfd = Pid::from_raw(process.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let Some(pidfd) = pidfd else { return process.is_alive() };
+        let inode = fstat(&pidfd).ok().map(|found| found.st_ino);
         let is_alive = match inode.is_some() && inode == self.pidfd_inode() {
-            true => is_pidfd_alive(&held),
+            true => is_pidfd_alive(&pidfd),
             false => process.is_alive(),
         };
         if !is_alive {
             return false;
         }
-        // Before they had a file system of their own (PID_FS_MAGIC in linux/magic.h), all had the same.
+        // Before pidfds had their own file system (`PID_FS_MAGIC` in linux/magic.h), they all shared one inode.
         if let Some(inode) = inode.filter(|_| self.pidfd_inode().is_none())
-            && fstatfs(&held).is_ok_and(|found| found.f_type == 0x5049_4446)
+            && fstatfs(&pidfd).is_ok_and(|found| found.f_type == 0x5049_4446)
         {
             self.mark.set(inode).ok();
         }
         if self.is_known.swap(true, Ordering::Relaxed) {
-            self.held.set(held).ok();
+            self.pidfd.set(pidfd).ok();
         }
         true
     }
@@ -151,7 +150,7 @@ pub struct ContainerState {
     pub restart_count: u32,
     /// The user stopped it: the restart policy does not apply.
     pub stopped_by_user: bool,
-    /// What the health checks say; `None` without any.
+    /// The health check results; `None` without a health check.
     pub health: Option<Health>,
     /// It stops by itself unless its lease is renewed.
     pub leased: bool,
@@ -165,7 +164,7 @@ impl ContainerState {
     }
 }
 
-/// What health checks say.
+/// The results of a container's health checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     /// The overall health status.
@@ -203,7 +202,7 @@ impl HealthStatus {
 /// One probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthResult {
-    /// When it began.
+    /// When the probe started.
     pub start: Timestamp,
     /// When it ended.
     pub end: Timestamp,
@@ -228,20 +227,20 @@ mod tests {
     use skep_test_support::formats;
 
     #[test]
-    fn a_container_stands_as_another_release_has_left_it() {
+    fn container_state_json_from_another_release_is_read_without_loss() {
         formats::read::<ContainerState>(include_str!("../../tests/formats/state.json"));
     }
 
     #[test]
-    fn a_process_that_is_watched_is_alive_until_it_has_ended() {
+    fn liveness_cache_detects_process_exit_and_pid_reuse() {
         let mut child = Command::new("sleep").arg("100").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         let process = ProcessId { pid, start_time: skep_common::procfs::start_ticks(pid).unwrap() };
         let (watched, other) = (LivenessCache::default(), LivenessCache::default());
         let later = ProcessId { start_time: process.start_time + 1, ..process };
         assert_eq!([0; 3].map(|_| (watched.is_alive(process), other.is_alive(later))), [(true, false); 3]);
-        assert!(watched.held.get().is_some());
-        // As the next command sees it. One of another mark is told apart as before.
+        assert!(watched.pidfd.get().is_some());
+        // The next command starts from a stored pidfd inode. With a different inode, the full check still applies.
         let (marked, unlike) =
             (LivenessCache::with_pidfd_inode(watched.pidfd_inode()), LivenessCache::with_pidfd_inode(Some(1)));
         assert!(
@@ -250,11 +249,11 @@ mod tests {
                 && !LivenessCache::with_pidfd_inode(Some(1)).is_alive(later)
         );
         child.kill().unwrap();
-        // Not waited for: one that has ended is not alive, though its number is taken.
+        // The child is not reaped: a zombie is not alive, although its PID is still in use.
         while process.is_alive() {
             std::thread::yield_now();
         }
-        assert!([watched, other, marked, unlike].iter().all(|seen| !seen.is_alive(process)));
+        assert!([watched, other, marked, unlike].iter().all(|cache| !cache.is_alive(process)));
         child.wait().unwrap();
     }
 }

@@ -13,7 +13,7 @@
 //! | remove | yes | forced | forced | forced | yes | yes | yes |
 //! | rename, update | yes | yes | yes | yes | no | yes | no |
 //!
-//! A dash: there is nothing to do, and that is no failure.
+//! A dash means that the operation succeeds as a no-op.
 
 use crate::error::{Error, Result};
 use crate::records::state::Status;
@@ -85,7 +85,7 @@ impl Status {
     }
 }
 
-/// What is to be done to a container.
+/// An operation on a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Start,
@@ -164,8 +164,8 @@ mod tests {
     ];
 
     #[test]
-    fn the_table_is_as_drawn() {
-        // One letter a state, in the order of STATES.
+    fn operations_allowed_per_container_status_match_documented_table() {
+        // One character per state, in the order of `STATES`.
         let table = [
             (Operation::Start, "y....y."),
             (Operation::Kill, ".yyy..."),
@@ -191,10 +191,10 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_in_dockers_words() {
-        let said =
+    fn wrong_container_status_errors_match_docker_messages() {
+        let error_of =
             |verb: Operation, status| verb.check_allowed_in_status(status, "c").err().map(|error| error.to_string());
-        for (verb, status, words) in [
+        for (verb, status, expected) in [
             (Operation::Start, Status::Paused, "cannot start a paused container, try unpause instead"),
             (Operation::Start, Status::Removing, "No such container: c"),
             (Operation::Kill, Status::Exited, "container c is not running"),
@@ -219,7 +219,7 @@ mod tests {
                  container before removing or force remove",
             ),
         ] {
-            assert_eq!(said(verb, status).as_deref(), Some(words), "{verb:?} {status}");
+            assert_eq!(error_of(verb, status).as_deref(), Some(expected), "{verb:?} {status}");
         }
     }
 }

@@ -22,7 +22,7 @@ impl VolumeMountSource {
     /// Parses the options; without any, the volume is a plain directory.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`], in docker's words.
+    /// [`Error::InvalidConfig`], with Docker's message.
     pub(crate) fn from_options(options: &BTreeMap<String, String>) -> Result<Option<Self>> {
         if options.is_empty() {
             return Ok(None);
@@ -54,7 +54,7 @@ impl VolumeMountSource {
         matches!(self.kind.as_str(), "tmpfs" | "ramfs")
     }
 
-    /// Whether it is a directory of the host's.
+    /// Whether the source is a bind mount of a host directory.
     pub(crate) fn is_host_bind(&self) -> bool {
         self.options.split(',').any(|option| matches!(option, "bind" | "rbind"))
     }
@@ -62,28 +62,31 @@ impl VolumeMountSource {
     /// The server's host name, if it needs resolving: the kernel expects an address, which mount(8) helpers normally
     /// look up.
     fn unresolved_server_name(&self) -> Option<&str> {
-        let named = match self.kind.as_str() {
+        let in_options = match self.kind.as_str() {
             "nfs" | "nfs4" | "cifs" => self.options.split(',').find_map(|option| option.strip_prefix("addr=")),
             _ => None,
         };
         let in_device = || self.device.strip_prefix("//")?.split('/').next().filter(|_| self.kind == "cifs");
-        named.or_else(in_device).filter(|name| !name.is_empty() && name.parse::<std::net::IpAddr>().is_err())
+        in_options.or_else(in_device).filter(|name| !name.is_empty() && name.parse::<std::net::IpAddr>().is_err())
     }
 
-    /// A copy with the server's name resolved by `look_up`.
+    /// A copy with the server's name resolved by `resolve`.
     ///
     /// # Errors
-    /// Errors from `look_up`.
+    /// Errors from `resolve`.
     pub(crate) fn with_resolved_server_address<E>(
         self,
-        look_up: impl FnOnce(&str) -> Result<String, E>,
+        resolve: impl FnOnce(&str) -> Result<String, E>,
     ) -> Result<Self, E> {
         let Some(name) = self.unresolved_server_name().map(str::to_owned) else { return Ok(self) };
-        let address = look_up(&name)?;
-        let (named, known) = (format!("addr={name}"), format!("addr={address}"));
-        let is_named = self.options.split(',').any(|option| option == named);
+        let address = resolve(&name)?;
+        let (name_option, address_option) = (format!("addr={name}"), format!("addr={address}"));
+        let is_named = self.options.split(',').any(|option| option == name_option);
         Ok(if is_named {
-            let options = self.options.split(',').map(|option| if option == named { known.as_str() } else { option });
+            let options = self
+                .options
+                .split(',')
+                .map(|option| if option == name_option { address_option.as_str() } else { option });
             Self { options: options.collect::<Vec<_>>().join(","), ..self }
         } else {
             Self { device: self.device.replacen(&name, &address, 1), ..self }
@@ -108,7 +111,7 @@ pub(crate) fn volume_size_limit(options: &BTreeMap<String, String>) -> Result<Op
 /// Rejects a subpath that is not within the volume.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`], in docker's words.
+/// [`Error::InvalidConfig`], with Docker's message.
 pub(crate) fn check_subpath(volume: &str, subpath: &str) -> Result<()> {
     if subpath.is_empty() {
         return Ok(());
@@ -140,9 +143,9 @@ mod tests {
     }
 
     #[test]
-    fn options_are_dockers() {
+    fn local_volume_options_are_validated_like_docker() {
         assert_eq!([source(&[]), source(&[("size", "1m")])], [Ok(None), Ok(None)]);
-        for (options, said) in [
+        for (options, expected) in [
             (&[("type", "nfs"), ("o", "rw")][..], "missing required option: \"device\""),
             (&[("device", "/dev/sdb1")], "missing required option: \"type\""),
             (&[("o", "bind")], "missing required option: \"device\""),
@@ -151,13 +154,13 @@ mod tests {
             (&[("size", "1m"), ("type", "tmpfs"), ("device", "tmpfs")], "o=size="),
         ] {
             let error = source(options).unwrap_err();
-            assert!(error.contains(said), "{options:?}: {error}");
+            assert!(error.contains(expected), "{options:?}: {error}");
         }
     }
 
     #[test]
-    fn a_servers_name_becomes_its_address() {
-        let known = |kind: &str, device: &str, options: &str| {
+    fn network_volume_server_name_is_resolved_to_address() {
+        let resolved = |kind: &str, device: &str, options: &str| {
             let source = source(&[("type", kind), ("device", device), ("o", options)]).unwrap().unwrap();
             let source = source.with_resolved_server_address(|name| match name {
                 "files" => Ok("10.0.0.9".to_owned()),
@@ -165,17 +168,20 @@ mod tests {
             });
             source.map(|source| (source.device, source.options))
         };
-        let is = |device: &str, options: &str| Ok((device.to_owned(), options.to_owned()));
-        assert_eq!(known("nfs", ":/export", "rw,addr=files,nfsvers=4"), is(":/export", "rw,addr=10.0.0.9,nfsvers=4"));
-        assert_eq!(known("nfs", ":/export", "addr=10.0.0.1"), is(":/export", "addr=10.0.0.1"));
-        assert_eq!(known("nfs", ":/export", "addr=fd00::1"), is(":/export", "addr=fd00::1"));
-        assert_eq!(known("cifs", "//files/files", "username=a"), is("//10.0.0.9/files", "username=a"));
-        assert_eq!(known("ext4", "/dev/sdb1", "addr=files"), is("/dev/sdb1", "addr=files"));
-        assert_eq!(known("nfs", ":/export", "addr=nobody"), Err("nobody".to_owned()));
+        let expected = |device: &str, options: &str| Ok((device.to_owned(), options.to_owned()));
+        assert_eq!(
+            resolved("nfs", ":/export", "rw,addr=files,nfsvers=4"),
+            expected(":/export", "rw,addr=10.0.0.9,nfsvers=4")
+        );
+        assert_eq!(resolved("nfs", ":/export", "addr=10.0.0.1"), expected(":/export", "addr=10.0.0.1"));
+        assert_eq!(resolved("nfs", ":/export", "addr=fd00::1"), expected(":/export", "addr=fd00::1"));
+        assert_eq!(resolved("cifs", "//files/files", "username=a"), expected("//10.0.0.9/files", "username=a"));
+        assert_eq!(resolved("ext4", "/dev/sdb1", "addr=files"), expected("/dev/sdb1", "addr=files"));
+        assert_eq!(resolved("nfs", ":/export", "addr=nobody"), Err("nobody".to_owned()));
     }
 
     #[test]
-    fn a_subpath_stays_in_its_volume() {
+    fn volume_subpath_must_stay_inside_named_volume() {
         for (volume, subpath, good) in [
             ("v", "a/b", true),
             ("v", "", true),

@@ -53,7 +53,7 @@ const REMOVING_PREFIX: &str = ".gone-";
 pub struct Volume {
     /// Its name.
     pub name: String,
-    /// When it was made.
+    /// When it was created.
     pub created: Timestamp,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
@@ -106,7 +106,7 @@ impl Volumes {
     /// Creates a volume, or returns the existing one unchanged. Generates a name if none is given.
     ///
     /// # Errors
-    /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] for the options, or the directory cannot be made.
+    /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] for the options, or the directory cannot be created.
     pub fn create(
         &self,
         name: Option<&str>,
@@ -134,37 +134,39 @@ impl Volumes {
         source: &Path,
     ) -> Result<Volume> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
-        // Another lock than that of all volumes: it takes as long as there are files.
+        // Use a separate lock from the global volume lock, because copying can take a long time.
         let _copying = FileLock::exclusive(&self.directory().join(".copy.lock"))?;
         if let Some(volume) = self.load(name)? {
             return Ok(volume);
         }
         let copy = self.directory().join(".copy");
-        // Of one that was killed on its way here.
+        // Remove the leftovers of a copy that was killed.
         files::remove_tree(&copy)?;
-        let made = copy_volume(source, &copy, labels, anonymous).and_then(|()| self.rename_copy_to_volume(&copy, name));
-        // What has filled the disk is not to stay there.
+        let created =
+            copy_volume(source, &copy, labels, anonymous).and_then(|()| self.rename_copy_to_volume(&copy, name));
+        // Do not leave a failed copy behind: it may have filled the disk.
         files::remove_tree(&copy).ok();
-        made
+        created
     }
 
     /// Renames a complete volume directory to this name, unless another process has created that volume meanwhile.
-    fn rename_copy_to_volume(&self, whole: &Path, name: &str) -> Result<Volume> {
+    fn rename_copy_to_volume(&self, finished_copy: &Path, name: &str) -> Result<Volume> {
         let _lock = self.lock()?;
         if let Some(volume) = self.load(name)? {
             return Ok(volume);
         }
         let directory = self.directory().join(name);
-        // Of one that was killed before its volume was on record. What holds files stays, and is in the way.
+        // Remove an empty directory left by a process that was killed before it wrote the volume's record. A non-empty directory stays, and
+        // makes the rename fail.
         fs::remove_dir(self.data(name)).ok();
-        fs::rename(whole, &directory).map_err(|error| match error.kind() {
+        fs::rename(finished_copy, &directory).map_err(|error| match error.kind() {
             io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
                 Error::InvalidConfig(format!(
                     "{} exists but is not a volume: move it away, or adopt it as one (volume create {name})",
                     directory.display()
                 ))
             }
-            _ => Error::file_error("rename", whole)(error),
+            _ => Error::file_error("rename", finished_copy)(error),
         })?;
         sync_directory(&self.directory())?;
         self.emit_create_event(name)
@@ -238,8 +240,8 @@ impl Volumes {
         let directory = self.directory().join(name);
         quota::release_project_quota(&directory, &self.data(name));
         // Renamed first, so that a kill cannot leave files without their record. On a full disk the rename may fail.
-        let gone = self.directory().join(format!("{REMOVING_PREFIX}{}", names::random_id()));
-        files::remove_tree(if fs::rename(&directory, &gone).is_ok() { &gone } else { &directory })?;
+        let removing_dir = self.directory().join(format!("{REMOVING_PREFIX}{}", names::random_id()));
+        files::remove_tree(if fs::rename(&directory, &removing_dir).is_ok() { &removing_dir } else { &directory })?;
         self.runtime.journal().record_volume_event("destroy", name);
         Ok(())
     }
@@ -265,13 +267,13 @@ impl Volumes {
     ///
     /// # Errors
     /// The directory cannot be read, or a volume cannot be removed.
-    pub fn prune(&self, wanted: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
+    pub fn prune(&self, should_prune: impl Fn(&Volume) -> bool) -> Result<Vec<Volume>> {
         self.remove_operation_leftovers();
         let _lock = self.lock()?;
         self.remove_incomplete_volumes();
         let mut removed = Vec::new();
         for volume in self.list()? {
-            if wanted(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
+            if should_prune(&volume) && self.containers_using_volume(&volume.name)?.is_empty() {
                 let _unpinned = match self.claim_for_removal(&volume.name) {
                     Err(Error::VolumeInUse { .. }) => continue,
                     claimed => claimed?,
@@ -296,12 +298,12 @@ impl Volumes {
         Ok(records.into_iter().filter(|r| r.mounts.iter().any(|m| uses(&m.kind))).map(|r| r.id).collect())
     }
 
-    /// Held while volumes are made or removed.
+    /// The lock held while volumes are created or removed.
     pub(crate) fn lock(&self) -> Result<FileLock> {
         Ok(FileLock::exclusive(&self.directory().join(".lock"))?)
     }
 
-    /// Makes a volume unless it is there; says whether it was made. The caller holds the lock.
+    /// Creates a volume unless it exists, and returns whether it was created. The caller holds the lock.
     pub(crate) fn get_or_create_volume(
         &self,
         name: &str,
@@ -315,20 +317,20 @@ impl Volumes {
         }
         VolumeMountSource::from_options(options)?;
         let directory = self.directory().join(name);
-        // What is there without being on record becomes the volume's, but is not ours to remove.
+        // An existing directory without a record is adopted by the volume, but must not be removed on failure.
         let is_new = fs::symlink_metadata(&directory).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         if !is_new {
             // The process that created it was killed before it wrote the record.
             quota::release_project_quota(&directory, &self.data(name));
         }
-        let made =
+        let created =
             Self::create_data_directory(&directory).and_then(|()| Self::apply_size_limit(name, &directory, options));
-        let made = made.and_then(|()| self.write_volume_record(name, labels, options, anonymous));
-        if made.is_err() && is_new {
+        let created = created.and_then(|()| self.write_volume_record(name, labels, options, anonymous));
+        if created.is_err() && is_new {
             quota::release_project_quota(&directory, &self.data(name));
             files::remove_tree(&directory).ok();
         }
-        Ok((made?, true))
+        Ok((created?, true))
     }
 
     fn create_data_directory(directory: &Path) -> Result<()> {
@@ -344,7 +346,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Keeps a volume's own files within what its options give them.
+    /// Applies the size limit from the volume's options.
     fn apply_size_limit(name: &str, directory: &Path, options: &BTreeMap<String, String>) -> Result<()> {
         let Some(bytes) = volume_size_limit(options)? else { return Ok(()) };
         match quota::set_size_quota(name, directory, &[directory.join("_data")], bytes) {
@@ -413,11 +415,11 @@ fn store_record(directory: &Path, record: &VolumeRecord) -> Result<()> {
     files::store_json(&directory.join("volume.json"), record)
 }
 
-/// Makes a whole volume, with its record, in a directory that is not there yet.
+/// Creates a complete volume, including its record, in a directory that does not exist yet.
 fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, anonymous: bool) -> Result<()> {
     fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
     set_mode(target, 0o701)?;
-    // Whatever is written while files are copied may be missing: it has to count as later than the volume.
+    // Take the creation time first: writes during the copy may be missed, so they must count as newer than the volume.
     let record = VolumeRecord::new(labels, &BTreeMap::new(), anonymous);
     copy_directory(source, &target.join("_data"))?;
     store_record(target, &record)
@@ -454,15 +456,15 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_of_another_release_is_known() {
+    fn volume_record_from_another_release_is_read_without_loss() {
         formats::read::<VolumeRecord>(include_str!("../../tests/formats/volume.json"));
     }
 
     #[test]
-    fn who_fails_to_make_a_volume_removes_only_what_he_has_made() {
+    fn failed_volume_create_keeps_preexisting_files() {
         let directory = tempfile::tempdir().unwrap();
         let volumes = volumes_below(directory.path());
-        // Where the volume's directory would be.
+        // A regular file blocks the path of the volume's data directory.
         let file = volumes.data("comb");
         fs::create_dir_all(volumes.directory().join("comb")).unwrap();
         fs::write(&file, "honey").unwrap();
@@ -471,31 +473,31 @@ mod tests {
     }
 
     #[test]
-    fn a_prune_takes_what_killed_commands_have_left_and_no_files_of_others() {
+    fn volume_prune_removes_leftovers_but_keeps_unrecorded_data() {
         let directory = tempfile::tempdir().unwrap();
         let volumes = volumes_below(directory.path());
-        let [unmade, filled, gone] = [names::random_id(), names::random_id(), format!("{REMOVING_PREFIX}1")];
-        let whole = volumes.create(None, &BTreeMap::new(), &BTreeMap::new()).unwrap().name;
-        for name in [&unmade, &filled, &gone] {
+        let [empty, filled, removing] = [names::random_id(), names::random_id(), format!("{REMOVING_PREFIX}1")];
+        let complete = volumes.create(None, &BTreeMap::new(), &BTreeMap::new()).unwrap().name;
+        for name in [&empty, &filled, &removing] {
             fs::create_dir_all(volumes.data(name)).unwrap();
         }
-        for name in [&filled, &gone] {
+        for name in [&filled, &removing] {
             fs::write(volumes.data(name).join("file"), "honey").unwrap();
         }
         assert_eq!(volumes.prune(|_| false).unwrap(), []);
-        let is_there = [unmade, filled, gone, whole].map(|name| volumes.directory().join(name).exists());
-        assert_eq!(is_there, [false, true, false, true]);
+        let remaining = [empty, filled, removing, complete].map(|name| volumes.directory().join(name).exists());
+        assert_eq!(remaining, [false, true, false, true]);
     }
 
     #[test]
-    fn a_copy_is_there_as_a_whole_or_not_at_all() {
+    fn volume_copy_is_created_atomically() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
         let volumes = volumes_below(directory.path());
         fs::create_dir(at("theirs")).unwrap();
         set_mode(&at("theirs"), 0o750).unwrap();
         fs::write(at("theirs/file"), "honey").unwrap();
-        // What two killed ones have left: files, and a directory that is not on record.
+        // Leftovers of two killed commands: a partial copy, and a directory without a record.
         let unfinished = volumes.directory().join(".copy");
         fs::create_dir_all(unfinished.join("old")).unwrap();
         fs::create_dir_all(volumes.data("comb")).unwrap();
@@ -503,19 +505,19 @@ mod tests {
 
         let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
         let copy = |name: &str, source: &str| volumes.create_copy(name, &labels, true, &at(source));
-        let made = copy("comb", "theirs").unwrap();
-        assert_eq!((&made.labels, made.anonymous), (&labels, true));
-        assert_eq!(fs::metadata(&made.mountpoint).unwrap().mode() & 0o7777, 0o750);
-        assert_eq!(fs::read_dir(&made.mountpoint).unwrap().count(), 1);
-        fs::write(made.mountpoint.join("file"), "wax").unwrap();
-        assert_eq!(copy("comb", "theirs").unwrap(), made);
-        assert_eq!(fs::read_to_string(made.mountpoint.join("file")).unwrap(), "wax");
+        let created = copy("comb", "theirs").unwrap();
+        assert_eq!((&created.labels, created.anonymous), (&labels, true));
+        assert_eq!(fs::metadata(&created.mountpoint).unwrap().mode() & 0o7777, 0o750);
+        assert_eq!(fs::read_dir(&created.mountpoint).unwrap().count(), 1);
+        fs::write(created.mountpoint.join("file"), "wax").unwrap();
+        assert_eq!(copy("comb", "theirs").unwrap(), created);
+        assert_eq!(fs::read_to_string(created.mountpoint.join("file")).unwrap(), "wax");
 
         copy("other", "nowhere").unwrap_err();
         fs::create_dir_all(volumes.data("foreign").join("kept")).unwrap();
         let refused = copy("foreign", "theirs").unwrap_err().to_string();
         assert!(refused.contains("volume create foreign"), "{refused}");
         assert!(volumes.data("foreign").join("kept").exists() && !unfinished.exists());
-        assert_eq!(volumes.list().unwrap(), [made]);
+        assert_eq!(volumes.list().unwrap(), [created]);
     }
 }

@@ -1,6 +1,6 @@
 //! Maps a rootless user's subordinate IDs, from subuid(5) and subgid(5), into a user namespace.
 //!
-//! Only the distribution's `newuidmap` and `newgidmap`, which are set-user-id programs, can give them to a user namespace.
+//! Only the distribution's set-user-ID programs `newuidmap` and `newgidmap` can map these IDs into a user namespace.
 
 use std::fs;
 use std::io;
@@ -17,8 +17,8 @@ pub(super) fn write_id_maps(pid: i32, login: Option<&str>) -> io::Result<Option<
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let name = login_name(uid, &read("/etc/passwd")).or_else(|| login.map(str::to_owned));
     let name = name.unwrap_or_else(|| uid.to_string());
-    let set_apart = |path: &str, own: u32| parse_subid_ranges(&read(path), &[&name, &uid.to_string()], own);
-    let (users, groups) = (set_apart("/etc/subuid", uid), set_apart("/etc/subgid", gid));
+    let subid_ranges = |path: &str, host_id: u32| parse_subid_ranges(&read(path), &[&name, &uid.to_string()], host_id);
+    let (users, groups) = (subid_ranges("/etc/subuid", uid), subid_ranges("/etc/subgid", gid));
     let missing = if users.len() < 2 || groups.len() < 2 {
         format!(
             "{name} has no range in /etc/subuid and /etc/subgid: have root run \
@@ -30,7 +30,7 @@ pub(super) fn write_id_maps(pid: i32, login: Option<&str>) -> io::Result<Option<
                 "newuidmap and newgidmap are not installed: they come with the package uidmap, or shadow-utils"
                     .to_owned()
             }
-            given => return given.map(|()| None),
+            result => return result.map(|()| None),
         }
     };
     map_own_id_only(pid, uid, gid)?;
@@ -66,8 +66,8 @@ pub(crate) fn login_name(uid: u32, passwd: &str) -> Option<String> {
 }
 
 /// The user's own ID mapped to 0, followed by the ranges that the file lists for one of these names.
-pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], own: u32) -> Vec<Range> {
-    let mut ranges = vec![[0, own, 1]];
+pub(crate) fn parse_subid_ranges(text: &str, names: &[&str], host_id: u32) -> Vec<Range> {
+    let mut ranges = vec![[0, host_id, 1]];
     let mut next = 1_u32;
     for line in text.lines() {
         let fields: Vec<&str> = line.trim().split(':').collect();
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_is_root_and_has_what_is_set_apart_for_him() {
+    fn rootless_id_map_has_user_as_root_followed_by_subid_ranges() {
         let passwd = "root:x:0:0::/root:/bin/sh\nme:x:1000:1000::/home/me:/bin/sh\n";
         assert_eq!(login_name(1000, passwd).as_deref(), Some("me"));
         assert_eq!(login_name(7, passwd), None);

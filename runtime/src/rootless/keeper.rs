@@ -56,11 +56,11 @@ pub(super) fn open_keeper_namespaces(roots: &Roots) -> Result<Option<Namespaces>
 /// Starts a keeper in this process's namespaces, and waits until it is recorded.
 pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
     let failed = Error::syscall_error("start the process that holds the rootless namespaces");
-    let begun = || -> io::Result<()> {
+    let spawn_and_wait = || -> io::Result<()> {
         let (mut reader, writer) = io::pipe()?;
         let keeper = Helper::new("skep-keeper").args(["__keeper"]).args([&roots.root, &roots.run_root]);
         keeper.spawn_detached(None, Some(writer.as_fd()))?;
-        // The keeper is the only writer then.
+        // Close our end, so that the keeper is the pipe's only writer.
         drop(writer);
         match reader.read(&mut [0])? {
             0 => {
@@ -69,7 +69,7 @@ pub(super) fn spawn_keeper_process(roots: &Roots) -> Result<()> {
             _ => Ok(()),
         }
     };
-    begun().map_err(failed)
+    spawn_and_wait().map_err(failed)
 }
 
 /// The keeper's entry point; returns its exit code.
@@ -77,7 +77,7 @@ pub(crate) fn main(roots: &Roots) -> i32 {
     shim_log::init(&roots.root);
     match hold_namespaces(roots) {
         Ok(()) => 0,
-        // The directory is gone with the user's session.
+        // The directory was removed when the user's session ended.
         Err(Error::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => {
             tracing::error!(error = %DisplayChain(&error), "the process that holds the rootless namespaces failed");

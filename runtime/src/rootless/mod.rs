@@ -12,8 +12,8 @@
 //!
 //! Invariants:
 //! - **All containers below one run root are in the same two namespaces**: otherwise commands could not enter them.
-//! - **Nothing stays** when the last container and the last command have ended.
-//! - Nothing here needs a privilege, but for `newuidmap` and `newgidmap` of the distribution.
+//! - **Nothing is left behind** when the last container and the last command have exited.
+//! - Nothing here needs privileges, except the distribution's `newuidmap` and `newgidmap`.
 
 pub(crate) mod ids;
 mod keeper;
@@ -55,16 +55,16 @@ impl Presence {
 pub fn enter(roots: &Roots, login: Option<&str>) -> Result<(Presence, Vec<String>)> {
     roots.ensure_owned_directories()?;
     let presence = Presence { _share: FileLock::shared(&keeper::keeper_lock_path(&roots.run_root))? };
-    if let Some(there) = keeper::open_keeper_namespaces(roots)? {
-        return there.join().map(|()| (presence, Vec::new()));
+    if let Some(existing) = keeper::open_keeper_namespaces(roots)? {
+        return existing.join().map(|()| (presence, Vec::new()));
     }
-    let _making = FileLock::exclusive(&roots.run_root.join("keeper.making"))?;
+    let _creation_lock = FileLock::exclusive(&roots.run_root.join("keeper.making"))?;
     // Another process may have created them meanwhile.
-    if let Some(there) = keeper::open_keeper_namespaces(roots)? {
-        return there.join().map(|()| (presence, Vec::new()));
+    if let Some(existing) = keeper::open_keeper_namespaces(roots)? {
+        return existing.join().map(|()| (presence, Vec::new()));
     }
     let warnings = match Namespaces::from_running_shim(roots) {
-        Some(left) => left.join().map(|()| Vec::new())?,
+        Some(leftover) => leftover.join().map(|()| Vec::new())?,
         None => {
             namespaces::kill_orphans(roots);
             namespaces::create_rootless_namespaces(login)?

@@ -40,7 +40,7 @@ impl Namespaces {
     pub(super) fn of_process(process: ProcessId) -> io::Result<Self> {
         let open = |name: &str| File::open(format!("/proc/{}/ns/{name}", process.pid));
         let opened = Self { users: open("user")?, mounts: open("mnt")? };
-        // Its number may be another's by now.
+        // The PID may have been reused in the meantime.
         if process.is_alive() { Ok(opened) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
@@ -58,13 +58,13 @@ impl Namespaces {
 
     /// Joins the namespaces as root, keeping the working directory.
     pub(super) fn join(&self) -> Result<()> {
-        let here = std::env::current_dir();
+        let cwd = std::env::current_dir();
         let joined =
             setns(&self.users, CloneFlags::CLONE_NEWUSER).and_then(|()| setns(&self.mounts, CloneFlags::CLONE_NEWNS));
         joined.map_err(|errno| Error::syscall_error("setns (into the user's namespaces)")(errno.into()))?;
         // Entering a mount namespace resets the working directory. If the old one is gone, that only matters once it is
         // used.
-        here.and_then(std::env::set_current_dir).ok();
+        cwd.and_then(std::env::set_current_dir).ok();
         Ok(())
     }
 }
@@ -101,13 +101,13 @@ pub(super) fn kill_orphans(roots: &Roots) {
 /// Creates and enters new namespaces. Returns warnings for the user.
 pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<String>> {
     let (channel, far_end) = status::create_status_channel().map_err(Error::syscall_error("socketpair"))?;
-    let own = std::process::id().cast_signed();
+    let parent_pid = std::process::id().cast_signed();
     let helper = match sys::fork().map_err(Error::syscall_error("fork"))? {
         Fork::Child => {
             drop(channel);
             // Stays outside the namespace to write its ID maps. Exits silently if it is not asked to.
             if wait_for_byte(far_end.as_fd()).is_ok() {
-                match ids::write_id_maps(own, login) {
+                match ids::write_id_maps(parent_pid, login) {
                     Ok(warning) => warning
                         .into_iter()
                         .for_each(|text| send_message(far_end.as_fd(), &Message::Warning(text), None)),
@@ -122,21 +122,21 @@ pub(super) fn create_rootless_namespaces(login: Option<&str>) -> Result<Vec<Stri
         Fork::Parent(pid) => Pid::from_raw(pid),
     };
     drop(far_end);
-    let made = unshare(CloneFlags::CLONE_NEWUSER);
+    let unshared = unshare(CloneFlags::CLONE_NEWUSER);
     let mut report = Report::default();
-    let heard = match made {
+    let received = match unshared {
         Ok(()) => status::resume_child(&channel).and_then(|()| read_messages(&channel, &mut report, |_| false)),
         Err(_) => Ok(()),
     };
     drop(channel);
     waitpid(helper, None).map_err(|errno| Error::syscall_error("waitpid")(errno.into()))?;
-    made.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
-    heard.map_err(Error::syscall_error("recvmsg"))?;
+    unshared.map_err(|errno| Error::NoUserNamespaces(errno.into()))?;
+    received.map_err(Error::syscall_error("recvmsg"))?;
     if let Some(failure) = report.failure {
         return Err(Error::InvalidConfig(failure.message));
     }
     unshare_mounts().map_err(|errno| match errno {
-        // The user namespace is there, and gives no rights.
+        // The user namespace was created, but grants no capabilities.
         Errno::EPERM | Errno::EACCES => Error::ConfinedUserNamespaces(errno.into()),
         _ => Error::syscall_error("unshare (mount namespace)")(errno.into()),
     })?;
@@ -158,16 +158,16 @@ mod tests {
     use crate::files::Durability;
 
     #[test]
-    fn programs_end_that_have_no_shim_any_more() {
+    fn rootless_container_processes_without_a_shim_are_killed() {
         let directory = tempfile::tempdir().unwrap();
-        let place = |name: &str| directory.path().join(name);
-        let roots = Roots { root: place("root"), run_root: place("run"), ..Roots::default() };
+        let path_of = |name: &str| directory.path().join(name);
+        let roots = Roots { root: path_of("root"), run_root: path_of("run"), ..Roots::default() };
         let boot_id = skep_common::procfs::boot_id();
-        let gone = ProcessId { start_time: 0, ..process::current_process_id() };
+        let dead_shim = ProcessId { start_time: 0, ..process::current_process_id() };
         let cases = [
-            ("orphan", gone, boot_id.clone()),
+            ("orphan", dead_shim, boot_id.clone()),
             ("minded", process::current_process_id(), boot_id),
-            ("before", gone, "another boot".to_owned()),
+            ("before", dead_shim, "another boot".to_owned()),
         ];
         let mut programs = cases.map(|(name, shim, boot_id)| {
             let program = Command::new("sleep").arg("600").spawn().unwrap();

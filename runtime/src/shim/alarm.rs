@@ -23,7 +23,7 @@ impl Alarm {
     pub(super) fn at(deadline_ms: u64) -> io::Result<Self> {
         let signal = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGCONT, si_value: 0 });
         let mut timer = Timer::new(ClockId::CLOCK_BOOTTIME, signal)?;
-        // 0 would mean never.
+        // A value of 0 would disarm the timer.
         let first = Duration::from_millis(deadline_ms.max(1));
         timer.set(
             Expiration::IntervalDelayed(first.into(), REPEAT_INTERVAL.into()),

@@ -30,7 +30,7 @@ pub(super) struct Client {
     /// Whether this client started the container.
     first: bool,
     /// It has detached.
-    left: bool,
+    detached: bool,
 }
 
 impl Client {
@@ -41,7 +41,7 @@ impl Client {
             pending_reply: None,
             keepalive: None,
             first,
-            left: false,
+            detached: false,
         })
     }
 
@@ -51,7 +51,7 @@ impl Client {
 
     /// Detaches the client, leaving the container's stdin open.
     pub(super) fn detach(&mut self) {
-        self.left = true;
+        self.detached = true;
         self.socket.disconnect();
     }
 
@@ -59,16 +59,16 @@ impl Client {
         self.socket.pending_bytes() > 0
     }
 
-    /// Whether the container has to wait for it.
+    /// Whether the container's output has to wait for this client.
     pub(super) fn applies_backpressure(&self) -> bool {
         self.first && self.socket.pending_bytes() > BACKPRESSURE_THRESHOLD
     }
 
     pub(super) fn wants_stdin(&self) -> bool {
-        !self.left && matches!(self.request, Some(Request::Attach { stdin: true, .. }))
+        !self.detached && matches!(self.request, Some(Request::Attach { stdin: true, .. }))
     }
 
-    /// Reads what is there and returns whole frames.
+    /// Reads the available data and returns the complete frames.
     pub(super) fn read(&mut self) -> Vec<(u8, Vec<u8>)> {
         self.socket.read_frames()
     }

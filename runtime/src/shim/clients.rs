@@ -15,7 +15,7 @@ use crate::logs::LogStream;
 use crate::records::roots::ContainerPaths;
 use crate::streams::control::{Ended, Request, kind};
 
-/// How long a client may take to read the last output before the shim goes without it.
+/// How long the shim waits for a client to read the final output before it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The clients of one shim. Indices are stable until [`Clients::remove_disconnected`].
@@ -28,7 +28,7 @@ impl Clients {
     /// Opens the control socket.
     ///
     /// # Errors
-    /// The socket cannot be made.
+    /// The socket cannot be created.
     pub(super) fn listen(paths: &ContainerPaths) -> Result<Self> {
         let socket = paths.shim_socket();
         files::remove_file(&socket)?;
@@ -40,7 +40,7 @@ impl Clients {
         Ok(Self { listener, list: Vec::new() })
     }
 
-    /// The socket at which clients arrive.
+    /// The listening socket.
     pub(super) fn listener(&self) -> BorrowedFd<'_> {
         self.listener.as_fd()
     }
@@ -76,7 +76,7 @@ impl Clients {
         &mut self.list[index]
     }
 
-    /// Whether the container has to wait for one of them.
+    /// Whether the container's output has to wait for any client.
     pub(super) fn has_slow_client(&self) -> bool {
         self.list.iter().any(Client::applies_backpressure)
     }
@@ -86,7 +86,7 @@ impl Clients {
         self.list.retain(|client| !client.is_disconnected());
     }
 
-    /// Sends output to those that are attached to this stream.
+    /// Sends output to the clients attached to this stream.
     pub(super) fn broadcast_output(&mut self, stream: LogStream, bytes: &[u8]) {
         for client in &mut self.list {
             let frame = match (&client.request, stream) {
@@ -108,7 +108,7 @@ impl Clients {
         }
     }
 
-    /// Waits, for a while, until everyone has read what was sent.
+    /// Waits, with a timeout, until all clients have read the pending output.
     pub(super) fn flush(&mut self) {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         while self.list.iter().any(|client| !client.is_disconnected()) && Instant::now() < deadline {

@@ -23,26 +23,25 @@ use crate::streams::control::{Ended, kind};
 impl Shim {
     /// Handles the exit of the container's process.
     pub(super) fn handle_container_exit(&mut self, exit_code: i32) {
-        let Phase::Running(mut life) = mem::replace(&mut self.phase, Phase::Over) else { return };
+        let Phase::Running(mut run) = mem::replace(&mut self.phase, Phase::Over) else { return };
         let cgroup = Cgroup::find(&self.rules.cgroup);
-        // Where the pid namespace is another's, the rest does not end with the first, and might go
-        // on writing for ever.
+        // In a shared PID namespace, the other processes do not die with the init process, and might keep writing forever.
         if let Ok(cgroup) = &cgroup {
             cgroup.signal_all_processes(Signal::SIGKILL).ok();
         }
         self.end_holds();
         self.disk.finish();
-        self.output.drain_remaining_output(&mut life.ends, &mut self.clients);
+        self.output.drain_remaining_output(&mut run.ends, &mut self.clients);
         let kills = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
         self.state.init = None;
         self.state.exit_code = exit_code;
-        self.state.oom_killed = kills > life.oom_kills;
+        self.state.oom_killed = kills > run.oom_kills;
         self.state.finished_at = Some(process::now());
         if !self.is_stop_requested()
             && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count)
         {
             self.state.status = Status::Restarting;
-            self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(life.began.elapsed()));
+            self.phase = Phase::Between(Instant::now() + self.backoff.next_delay(run.started_at.elapsed()));
             self.clients.notify_run_ended(exit_code);
         } else {
             self.state.status = Status::Exited;
@@ -51,7 +50,7 @@ impl Shim {
         if self.state.oom_killed {
             self.emit_event("oom", &[]);
         }
-        let (exit_code, seconds) = (exit_code.to_string(), life.began.elapsed().as_secs().to_string());
+        let (exit_code, seconds) = (exit_code.to_string(), run.started_at.elapsed().as_secs().to_string());
         self.emit_event("die", &[("exitCode", &exit_code), ("execDuration", &seconds)]);
         self.send_recorded_replies();
     }
@@ -60,7 +59,7 @@ impl Shim {
     pub(super) fn tear_down_container(&mut self) {
         self.disk.finish();
         self.lease = Lease::default();
-        // Its sockets hold the container's network namespace, whose links would outlive it.
+        // The DNS server's sockets hold the container's network namespace, whose links would otherwise outlive the container.
         self.dns = None;
         // The next container to start checks that the ports are free.
         self.ports.release();
@@ -71,9 +70,9 @@ impl Shim {
             self.save_state();
         }
         if let Err(error) = self.release_resources() {
-            tracing::error!(container.id = %self.place.id, error = %DisplayChain(&error), "cannot fully tear down the container");
+            tracing::error!(container.id = %self.context.id, error = %DisplayChain(&error), "cannot fully tear down the container");
         }
-        if self.place.paths.config_file().exists() {
+        if self.context.paths.config_file().exists() {
             let shim = self.state.shim.take();
             // Not synced: after a power cut, a stale shim entry means the same.
             let written = self.write_state_file(Durability::Whole);
@@ -86,21 +85,24 @@ impl Shim {
 
     /// Writes the exit state to a fallback file. Without it, a dead shim and a state of running would look like a kill.
     fn write_fallback_exit_state(&self, shim: Option<ProcessId>) -> Result<()> {
-        let directory = self.place.roots.fallback_exit_dir();
+        let directory = self.context.roots.fallback_exit_dir();
         files::make_directory(&directory)?;
-        files::store_json_without_sync(&directory.join(&self.place.id), &ContainerState { shim, ..self.state.clone() })
+        files::store_json_without_sync(
+            &directory.join(&self.context.id),
+            &ContainerState { shim, ..self.state.clone() },
+        )
     }
 
     /// Releases resources in the starter's mount namespace, where the container's mounts were made.
     fn release_resources(&self) -> Result<()> {
-        let place = &self.place;
-        // That is refused to a process that shares this with others, as with a thread that is still about to end.
+        let context = &self.context;
+        // setns(2) fails while the file system attributes are shared, for example with a thread that is still exiting.
         unshare(CloneFlags::CLONE_FS)
-            .and_then(|()| setns(&place.mounts, CloneFlags::CLONE_NEWNS))
+            .and_then(|()| setns(&context.mounts, CloneFlags::CLONE_NEWNS))
             .map_err(|errno| Error::syscall_error("setns (into the starter's mount namespace)")(errno.into()))?;
-        let is_restart = self.state.stopped_by_user && place.paths.is_being_restarted();
-        Runtime::open_existing(place.roots.clone())?
-            .tear_down_container(&place.id, self.rules.auto_remove && !is_restart)
+        let is_restart = self.state.stopped_by_user && context.paths.is_being_restarted();
+        Runtime::open_existing(context.roots.clone())?
+            .tear_down_container(&context.id, self.rules.auto_remove && !is_restart)
     }
 
     /// Sends the exit code to all clients, and waits briefly for them to read it.

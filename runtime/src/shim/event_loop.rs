@@ -31,28 +31,28 @@ impl Shim {
         }
     }
 
-    /// Waits for something to happen.
+    /// Waits for events.
     fn poll_events(&mut self) -> Vec<(EventSource, PollFlags)> {
         let trims = self.trim_at.take_if(|at| *at <= Instant::now()).is_some();
         let mut watched = PollSet::default();
         watched.add(EventSource::Signals, Some(self.signals.as_fd()), PollFlags::POLLIN);
         watched.add(EventSource::Listener, Some(self.clients.listener()), PollFlags::POLLIN);
-        let life = self.phase.current_run();
-        if let Some(life) = life {
+        let run = self.phase.current_run();
+        if let Some(run) = run {
             if !self.output.has_backpressure(&self.clients) {
                 for stream in [LogStream::Stdout, LogStream::Stderr] {
-                    watched.add(EventSource::Output(stream), life.ends.output_fd(stream), PollFlags::POLLIN);
+                    watched.add(EventSource::Output(stream), run.ends.output_fd(stream), PollFlags::POLLIN);
                 }
             }
-            watched.add(EventSource::Input, life.ends.pending_stdin_fd(), PollFlags::POLLOUT);
-            watched.add(EventSource::Probe, life.prober.as_ref().and_then(Prober::probe_output_fd), PollFlags::POLLIN);
+            watched.add(EventSource::Input, run.ends.pending_stdin_fd(), PollFlags::POLLOUT);
+            watched.add(EventSource::Probe, run.prober.as_ref().and_then(Prober::probe_output_fd), PollFlags::POLLIN);
         }
         watched.add(EventSource::Log, self.output.log.blocking_process_fd(), PollFlags::POLLOUT);
         watched.add(EventSource::Dns, self.dns.as_ref().map(AsFd::as_fd), PollFlags::POLLIN);
         watched.add(EventSource::Ports, self.ports.proxy_exit_fd(), PollFlags::POLLIN);
         watched.add(EventSource::Door, self.ports.pending_client_fd(), PollFlags::POLLIN);
         watched.add(EventSource::Disk, self.disk.completion_fd(), PollFlags::POLLIN);
-        let input_is_full = life.is_some_and(|life| life.ends.input_is_full());
+        let input_is_full = run.is_some_and(|run| run.ends.input_is_full());
         for (index, client) in self.clients.iter().enumerate() {
             let mut flags = PollFlags::empty();
             if !(client.wants_stdin() && input_is_full) {
@@ -66,12 +66,12 @@ impl Shim {
         let timeout = match self.next_timer_deadline() {
             None => PollTimeout::NONE,
             Some(deadline) => {
-                let left = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
-                PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
+                let remaining = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+                PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)
             }
         };
         if trims {
-            // Last: whatever is executed after it is in memory again.
+            // Trim last: any code executed afterwards is paged back in.
             kernel::trim_memory();
         }
         watched.poll(timeout)
@@ -80,9 +80,9 @@ impl Shim {
     /// The next timer deadline.
     fn next_timer_deadline(&self) -> Option<Instant> {
         let of_phase = match &self.phase {
-            Phase::Running(life) => {
-                let probing = life.prober.as_ref().filter(|_| self.can_probe());
-                [life.kill_at, probing.and_then(Prober::next_probe_deadline)]
+            Phase::Running(run) => {
+                let probing = run.prober.as_ref().filter(|_| self.can_probe());
+                [run.kill_at, probing.and_then(Prober::next_probe_deadline)]
             }
             Phase::Between(next) => [Some(*next), None],
             Phase::Beginning | Phase::Over => [None, None],
@@ -97,18 +97,18 @@ impl Shim {
             EventSource::Signals => self.on_signals(),
             EventSource::Listener => self.clients.accept_pending(),
             EventSource::Output(stream) => {
-                if let Some(life) = self.phase.current_run_mut() {
-                    self.output.forward_output_burst(stream, &mut life.ends, &mut self.clients);
+                if let Some(run) = self.phase.current_run_mut() {
+                    self.output.forward_output_burst(stream, &mut run.ends, &mut self.clients);
                 }
             }
             EventSource::Log => self.output.log.flush(),
-            EventSource::Input => _ = self.phase.current_run_mut().map(|life| life.ends.flush_stdin()),
+            EventSource::Input => _ = self.phase.current_run_mut().map(|run| run.ends.flush_stdin()),
             EventSource::Probe => {
-                _ = self.phase.current_run_mut().and_then(|life| life.prober.as_mut()).map(Prober::read_probe_output)
+                _ = self.phase.current_run_mut().and_then(|run| run.prober.as_mut()).map(Prober::read_probe_output)
             }
             EventSource::Dns => _ = self.dns.as_mut().map(|dns| dns.process_ready_events(Instant::now())),
-            EventSource::Ports => self.ports.on_proxy_exit(&self.place),
-            EventSource::Door => self.ports.start_proxy(&self.place),
+            EventSource::Ports => self.ports.on_proxy_exit(&self.context),
+            EventSource::Door => self.ports.start_proxy(&self.context),
             EventSource::Disk => self.on_disk_progress(),
             EventSource::Client(index) => {
                 if events.contains(PollFlags::POLLOUT) {
@@ -124,7 +124,7 @@ impl Shim {
     /// Handles expired timers; true when the last run has ended.
     fn handle_expired_timers(&mut self) -> bool {
         let now = Instant::now();
-        let stop_deadline = self.phase.current_run_mut().and_then(|life| life.kill_at.take_if(|at| now >= *at));
+        let stop_deadline = self.phase.current_run_mut().and_then(|run| run.kill_at.take_if(|at| now >= *at));
         if stop_deadline.or(self.lease.kill_at.take_if(|at| now >= *at)).is_some() {
             self.kill_all_processes();
         }
@@ -133,7 +133,7 @@ impl Shim {
         {
             dns.process_ready_events(now);
         }
-        self.ports.restart_proxy_if_due(&self.place, now);
+        self.ports.restart_proxy_if_due(&self.context, now);
         if self.can_probe() {
             self.drive_health_probe(now);
         }
@@ -150,32 +150,32 @@ impl Shim {
         self.state.status == Status::Running && self.disk.is_complete(self.last_record)
     }
 
-    /// Begins a probe that is due, and ends one that takes too long.
+    /// Starts a probe that is due, and ends one that has timed out.
     fn drive_health_probe(&mut self, now: Instant) {
-        let Some(life) = self.phase.current_run_mut() else { return };
-        let Some(prober) = &mut life.prober else { return };
+        let Some(run) = self.phase.current_run_mut() else { return };
+        let Some(prober) = &mut run.prober else { return };
         prober.kill_probe_if_overdue(now);
         if !prober.is_due(now) {
             return;
         }
-        // Read anew each time: it is large, and rarely needed.
-        let Ok(mut launch) = Launch::load(&self.place.paths) else { return };
+        // Reload launch.json each time: it is large and rarely needed.
+        let Ok(mut launch) = Launch::load(&self.context.paths) else { return };
         self.secret_env.apply_to(&mut launch.container.process);
-        let result = prober.start_probe(&launch.container, life.init);
+        let result = prober.start_probe(&launch.container, run.init);
         self.trim_at = Some(now);
         if let Some(result) = result {
             self.handle_probe_result(result);
         }
     }
 
-    /// A probe has ended.
+    /// Handles a finished health probe.
     pub(super) fn handle_probe_result(&mut self, result: HealthResult) {
-        let (Some(life), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else { return };
-        let Some(prober) = &mut life.prober else { return };
-        let uptime = life.began.elapsed();
+        let (Some(run), Some(health)) = (self.phase.current_run_mut(), self.state.health.as_mut()) else { return };
+        let Some(prober) = &mut run.prober else { return };
+        let uptime = run.started_at.elapsed();
         let changed = health.record_probe_result(&prober.check, result, uptime).then_some(health.status);
         prober.next = Instant::now() + health.next_probe_delay(&prober.check, uptime);
-        let written = files::store_json_without_sync(&self.place.paths.health_file(), health);
+        let written = files::store_json_without_sync(&self.context.paths.health_file(), health);
         self.log_write_error(written);
         if let Some(status) = changed {
             self.save_state_unsynced();

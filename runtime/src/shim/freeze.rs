@@ -70,7 +70,9 @@ impl Shim {
 
     /// A frozen process handles no signal, so it is thawed regardless of what froze it.
     pub(super) fn thaw_if_frozen(&mut self) {
-        if self.state.status == Status::Paused || Cgroup::find(&self.rules.cgroup).is_ok_and(|own| own.is_frozen()) {
+        if self.state.status == Status::Paused
+            || Cgroup::find(&self.rules.cgroup).is_ok_and(|cgroup| cgroup.is_frozen())
+        {
             self.set_container_frozen(false).ok();
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::records::config::HealthCheck;
 use crate::records::state::{Health, HealthResult, HealthStatus};
 
-/// How many probes are kept.
+/// The number of probe results that are retained.
 const LOG_MAX: usize = 5;
 
 fn duration_from_nanos(value: i64) -> Duration {
@@ -53,7 +53,7 @@ pub(crate) fn probe_timeout(check: &HealthCheck) -> Duration {
     duration_from_nanos(check.timeout_ns)
 }
 
-/// The program of a probe.
+/// The command line of a probe.
 pub(crate) fn probe_command(check: &HealthCheck) -> Vec<String> {
     match check.test.split_first() {
         Some((kind, rest)) if kind == "CMD-SHELL" => vec!["/bin/sh".to_owned(), "-c".to_owned(), rest.join(" ")],
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_count_after_the_start_period_only() {
+    fn health_probe_failures_count_only_after_start_period() {
         let (check, mut health) = (check(), Health::starting());
         let (early, late) = (Duration::from_secs(1), Duration::from_secs(11));
         assert!(!health.record_probe_result(&check, result(1), early));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn five_results_are_kept() {
+    fn health_log_keeps_last_five_results() {
         let (check, mut health) = (check(), Health::starting());
         for code in 0..9 {
             health.record_probe_result(&check, result(code), Duration::from_secs(60));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_is_put_before_scripts() {
+    fn health_check_cmd_shell_runs_via_sh_and_cmd_runs_directly() {
         assert_eq!(probe_command(&check()), ["/bin/sh", "-c", "true"]);
         let exec = HealthCheck { test: vec!["CMD".to_owned(), "/bin/x".to_owned(), "-y".to_owned()], ..check() };
         assert_eq!(probe_command(&exec), ["/bin/x", "-y"]);

@@ -98,7 +98,7 @@ impl Shim {
         if self.is_stop_requested() {
             return;
         }
-        // As after `stop`: no restart policy brings it back.
+        // As after `stop`, the restart policy must not restart the container.
         self.state.stopped_by_user = true;
         LEASE_EXPIRED.clone_into(&mut self.state.error);
         self.stop_container(None, None);

@@ -31,7 +31,7 @@ const RESPAWN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long container exit waits for log compression, so that the current file does not exceed its size limit.
 const COMPRESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why lines are missing with `mode=non-blocking`, and where `skep __log` was killed.
+/// The reasons reported for lost lines: a full buffer with `mode=non-blocking`, or a killed `skep __log`.
 const REASON_BUFFER_FULL: &str = "they came faster than the log took them";
 const REASON_PROCESS_KILLED: &str = "the process that keeps the log was killed";
 
@@ -50,10 +50,10 @@ enum LogSink {
 }
 
 impl Log {
-    pub(super) fn new(settings: &LogSettings, place: &ShimContext) -> Self {
+    pub(super) fn new(settings: &LogSettings, context: &ShimContext) -> Self {
         let keeper = match settings.file_settings() {
-            _ if settings.needs_log_process() => LogSink::There(Box::new(LogProcess::new(settings, place))),
-            Some(kept) => LogSink::Here(Box::new(QueuedLogFile::new(LogFile::new(kept)))),
+            _ if settings.needs_log_process() => LogSink::There(Box::new(LogProcess::new(settings, context))),
+            Some(file_settings) => LogSink::Here(Box::new(QueuedLogFile::new(LogFile::new(file_settings)))),
             None => LogSink::Nobody,
         };
         Self { lines: LineSplitter::default(), keeper }
@@ -65,12 +65,12 @@ impl Log {
     /// [`Error::LogDriver`]: the collector is unreachable.
     pub(super) fn start(&mut self) -> Result<()> {
         match &mut self.keeper {
-            LogSink::There(passage) => passage.start(),
+            LogSink::There(log_process) => log_process.start(),
             LogSink::Here(_) | LogSink::Nobody => Ok(()),
         }
     }
 
-    /// Takes output of one stream.
+    /// Writes output from one stream to the log.
     pub(super) fn write(&mut self, stream: LogStream, bytes: &[u8]) {
         let Self { lines, keeper } = self;
         if !matches!(keeper, LogSink::Nobody) {
@@ -97,7 +97,9 @@ impl Log {
     /// Whether the container has to wait for its log.
     pub(super) fn applies_backpressure(&self) -> bool {
         match &self.keeper {
-            LogSink::There(passage) => passage.room.is_none() && passage.waiting.len() > BACKPRESSURE_THRESHOLD,
+            LogSink::There(log_process) => {
+                log_process.buffer_limit.is_none() && log_process.waiting.len() > BACKPRESSURE_THRESHOLD
+            }
             LogSink::Here(file) => {
                 file.pending_bytes() > BACKPRESSURE_THRESHOLD || file.blocking_compressor_fd().is_some()
             }
@@ -108,7 +110,9 @@ impl Log {
     /// The descriptor of the helper process that pending lines wait for; ready when it accepts more or has exited.
     pub(super) fn blocking_process_fd(&self) -> Option<BorrowedFd<'_>> {
         match &self.keeper {
-            LogSink::There(passage) if !passage.waiting.is_empty() => passage.socket.as_ref().map(AsFd::as_fd),
+            LogSink::There(log_process) if !log_process.waiting.is_empty() => {
+                log_process.socket.as_ref().map(AsFd::as_fd)
+            }
             LogSink::Here(file) => file.blocking_compressor_fd(),
             LogSink::There(_) | LogSink::Nobody => None,
         }
@@ -117,7 +121,7 @@ impl Log {
     /// Forwards pending lines once [`Self::blocking_process_fd`] is ready.
     pub(super) fn flush(&mut self) {
         match &mut self.keeper {
-            LogSink::There(passage) => passage.flush(),
+            LogSink::There(log_process) => log_process.flush(),
             LogSink::Here(file) => file.on_compressor_exit(),
             LogSink::Nobody => {}
         }
@@ -125,8 +129,8 @@ impl Log {
 
     /// Lets the helper process finish its work and exit, with a timeout.
     pub(super) fn close(&mut self) {
-        if let LogSink::There(passage) = &mut self.keeper {
-            passage.close();
+        if let LogSink::There(log_process) = &mut self.keeper {
+            log_process.close();
         }
     }
 }
@@ -136,7 +140,7 @@ impl LogSink {
         match self {
             Self::Nobody => {}
             Self::Here(file) => file.push(process::now(), stream, line),
-            Self::There(passage) => passage.queue_log_line(stream, line),
+            Self::There(log_process) => log_process.queue_log_line(stream, line),
         }
     }
 }
@@ -145,20 +149,20 @@ impl LogSink {
 struct LogProcess {
     /// The arguments that identify the container.
     arguments: Vec<std::ffi::OsString>,
-    /// `None` where there is no such process.
+    /// `None` while no log process is running.
     socket: Option<UnixStream>,
-    began: Instant,
+    spawned_at: Instant,
     waiting: Vec<u8>,
     /// Bytes buffered before lines are dropped; `None` blocks the container instead.
-    room: Option<usize>,
+    buffer_limit: Option<usize>,
     /// The number of lines dropped since the last accepted one, and the reason.
     lost: u64,
-    why: &'static str,
+    loss_reason: &'static str,
 }
 
 impl LogProcess {
-    fn new(settings: &LogSettings, place: &ShimContext) -> Self {
-        let ShimContext { roots, id, .. } = place;
+    fn new(settings: &LogSettings, context: &ShimContext) -> Self {
+        let ShimContext { roots, id, .. } = context;
         let arguments = vec![
             "__log".into(),
             roots.root.clone().into(),
@@ -166,15 +170,15 @@ impl LogProcess {
             roots.cgroup_parent.clone().into(),
             id.clone().into(),
         ];
-        let room = settings.buffer.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+        let buffer_limit = settings.buffer.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         Self {
             arguments,
             socket: None,
-            began: Instant::now(),
+            spawned_at: Instant::now(),
             waiting: Vec::new(),
-            room,
+            buffer_limit,
             lost: 0,
-            why: REASON_BUFFER_FULL,
+            loss_reason: REASON_BUFFER_FULL,
         }
     }
 
@@ -182,35 +186,36 @@ impl LogProcess {
         if self.socket.is_some() {
             return Ok(());
         }
-        let refused = |words: String| Error::LogDriver(words);
-        let socket = self.spawn("first").map_err(|error| refused(error.to_string()))?;
-        let mut answer = String::new();
-        let read =
-            socket.set_read_timeout(Some(START_TIMEOUT)).and_then(|()| BufReader::new(&socket).read_line(&mut answer));
-        match (read, answer.trim_end()) {
+        let driver_error = |message: String| Error::LogDriver(message);
+        let socket = self.spawn("first").map_err(|error| driver_error(error.to_string()))?;
+        let mut response = String::new();
+        let read = socket
+            .set_read_timeout(Some(START_TIMEOUT))
+            .and_then(|()| BufReader::new(&socket).read_line(&mut response));
+        match (read, response.trim_end()) {
             (Ok(1..), "") => {}
-            (Ok(0), _) => return Err(refused("the log process was killed".to_owned())),
-            (Ok(_), words) => return Err(refused(words.to_owned())),
-            (Err(error), _) => return Err(refused(error.to_string())),
+            (Ok(0), _) => return Err(driver_error("the log process was killed".to_owned())),
+            (Ok(_), message) => return Err(driver_error(message.to_owned())),
+            (Err(error), _) => return Err(driver_error(error.to_string())),
         }
-        socket.set_nonblocking(true).map_err(|error| refused(error.to_string()))?;
+        socket.set_nonblocking(true).map_err(|error| driver_error(error.to_string()))?;
         self.socket = Some(socket);
         Ok(())
     }
 
     /// Spawns the process. `which` says whether the collector has to be reachable at start.
     fn spawn(&mut self, which: &str) -> std::io::Result<UnixStream> {
-        self.began = Instant::now();
-        let (near, far) = UnixStream::pair()?;
-        Helper::new("skep-log").args(&self.arguments).args([which]).spawn_detached(Some(far.as_fd()), None)?;
-        Ok(near)
+        self.spawned_at = Instant::now();
+        let (shim_end, helper_end) = UnixStream::pair()?;
+        Helper::new("skep-log").args(&self.arguments).args([which]).spawn_detached(Some(helper_end.as_fd()), None)?;
+        Ok(shim_end)
     }
 
     fn queue_log_line(&mut self, stream: LogStream, line: &[u8]) {
         if self.socket.is_none() && !self.respawn() {
             return self.count_lost_lines(1, REASON_PROCESS_KILLED);
         }
-        if self.room.is_some_and(|room| !self.waiting.is_empty() && self.waiting.len() + line.len() > room) {
+        if self.buffer_limit.is_some_and(|limit| !self.waiting.is_empty() && self.waiting.len() + line.len() > limit) {
             return self.count_lost_lines(1, REASON_BUFFER_FULL);
         }
         self.report_lost_lines();
@@ -218,15 +223,15 @@ impl LogProcess {
         self.flush();
     }
 
-    fn count_lost_lines(&mut self, count: u64, why: &'static str) {
+    fn count_lost_lines(&mut self, count: u64, reason: &'static str) {
         self.lost += count;
-        self.why = why;
+        self.loss_reason = reason;
     }
 
     /// Writes a notice of the dropped lines, if there are any.
     fn report_lost_lines(&mut self) {
         if self.lost > 0 {
-            let missing = LogEntry::dropped_lines_notice(process::now(), self.lost, self.why);
+            let missing = LogEntry::dropped_lines_notice(process::now(), self.lost, self.loss_reason);
             Format::Plain.encode_entry(&mut self.waiting, missing.time, missing.stream, &missing.line, "");
             self.lost = 0;
         }
@@ -234,7 +239,7 @@ impl LogProcess {
 
     /// Replaces a killed log process, rate-limited.
     fn respawn(&mut self) -> bool {
-        if self.began.elapsed() < RESPAWN_INTERVAL {
+        if self.spawned_at.elapsed() < RESPAWN_INTERVAL {
             return false;
         }
         let socket = self.spawn("again").ok();
@@ -274,7 +279,7 @@ impl LogProcess {
             .and_then(|()| socket.shutdown(std::net::Shutdown::Write));
         self.waiting = Vec::new();
         if sent.is_ok() && socket.set_read_timeout(Some(DRAIN_TIMEOUT)).is_ok() {
-            // It ends when the other process does.
+            // EOF arrives when the log process exits.
             socket.read_to_end(&mut Vec::new()).ok();
         }
     }

@@ -17,7 +17,7 @@
 //! | – freezing | `pause`, and holds for backups and commits | `freeze` |
 //! | – disk | state, events and the log file, on a second thread | `disk`, `record`, `log_file` |
 //! | – ports | reserved on the host, or proxied in rootless mode | `ports` |
-//! | – health | probes and what they conclude | `prober`, `health` |
+//! | – health | probes and the resulting health status | `prober`, `health` |
 //! | exit | records the exit and applies the restart policy | `end` |
 //! | teardown | releases resources, notifies clients and exits | `end` |
 //!
@@ -90,9 +90,9 @@ struct ShimContext {
     mounts: OwnedFd,
 }
 
-/// A shim at work.
+/// The state of a running shim.
 struct Shim {
-    place: ShimContext,
+    context: ShimContext,
     rules: SupervisionSettings,
     /// The current or pending contents of state.json.
     state: ContainerState,
@@ -107,7 +107,7 @@ struct Shim {
     signals: SignalFd,
     clients: Clients,
     output: Output,
-    /// The container's name server.
+    /// The container's DNS server.
     dns: Option<Server>,
     /// Its published ports, reserved so that no other program can bind them.
     ports: Ports,
@@ -157,14 +157,14 @@ fn detach_from_starter(starter: &UnixStream) -> Result<()> {
 }
 
 /// The shim's main function, once it has received its start request.
-fn supervise_container(given: StartInputs) -> Result<()> {
-    let StartInputs { place, mut starter, order, first_client, dns, mut files, lock } = given;
+fn supervise_container(inputs: StartInputs) -> Result<()> {
+    let StartInputs { context, mut starter, order, first_client, dns, mut files, lock } = inputs;
     let signals = signals::block_and_open_signalfd()?;
-    let launch = Launch::load(&place.paths)?;
+    let launch = Launch::load(&context.paths)?;
     let secret_env = secret_env::SecretEnv::take_from(&mut files, &launch.secret_env)?;
-    let presence = Presence::acquire(&place.roots.run_root)?;
-    shim_log::init(&place.roots.root);
-    cgroup::move_to_shim_cgroup(&place.roots.cgroup_parent, &rootless::keeper_and_network_pids(&place.roots));
+    let presence = Presence::acquire(&context.roots.run_root)?;
+    shim_log::init(&context.roots.root);
+    cgroup::move_to_shim_cgroup(&context.roots.cgroup_parent, &rootless::keeper_and_network_pids(&context.roots));
     let sources = launch.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => Some(source.as_path()),
         MountKind::Image { .. } | MountKind::Tmpfs { .. } => None,
@@ -175,14 +175,14 @@ fn supervise_container(given: StartInputs) -> Result<()> {
     };
     namespaces::unmount_other_containers_mounts(
         network_namespace_path(&launch),
-        &place.roots,
+        &context.roots,
         sources.chain(shared_memory),
     );
-    let state = register_shim(&place.paths, order.restarted)?;
+    let state = register_shim(&context.paths, order.restarted)?;
     // Under the lock: a client that comes later finds a running container.
-    let waiting = early_attach::connect_waiting_clients(&place.roots, &place.id);
+    let waiting = early_attach::connect_waiting_clients(&context.roots, &context.id);
     drop(lock);
-    let clients = Clients::listen(&place.paths)?;
+    let clients = Clients::listen(&context.paths)?;
     let (rules, mut lease) = (SupervisionSettings::from_launch(&launch), Lease::default());
     lease.set(order.lease_until_ms, rules.grace_period()).map_err(Error::syscall_error("set the lease's timer"))?;
     let mut shim = Shim {
@@ -192,7 +192,7 @@ fn supervise_container(given: StartInputs) -> Result<()> {
         going_down: false,
         is_being_removed: false,
         trim_at: None,
-        output: Output::new(&launch.log, &place),
+        output: Output::new(&launch.log, &context),
         dns: launch.dns.as_ref().zip(dns).and_then(|(settings, sockets)| start::start_dns_server(settings, sockets)),
         ports: Ports::default(),
         _presence: presence,
@@ -202,14 +202,14 @@ fn supervise_container(given: StartInputs) -> Result<()> {
         is_state_unsaved: false,
         files,
         secret_env,
-        place,
+        context,
         state: ContainerState { leased: order.lease_until_ms.is_some(), ..state },
         signals,
         clients,
     };
-    let published = shim.ports.reserve(&shim.place, &launch.ports, &launch.ipv4_ports);
+    let published = shim.ports.reserve(&shim.context, &launch.ports, &launch.ipv4_ports);
     if let Some(index) = first_client.and_then(|stream| shim.clients.add_backpressure_client(stream)) {
-        // What it came for is there already: no output is to be missed.
+        // The client's request has already arrived: handle it now, so that the client misses no output.
         shim.handle_client_frames(index);
     }
     shim.add_early_clients(waiting);
@@ -224,8 +224,8 @@ fn supervise_container(given: StartInputs) -> Result<()> {
         }
     }
     drop(starter);
-    // Every list asks whether it lives.
-    let _asked_often = process::own_pidfd();
+    // Keep a pidfd open: every container listing checks whether this shim is alive.
+    let _self_pidfd = process::own_pidfd();
     shim.run_event_loop();
     shim.tear_down_container();
     shim.notify_clients_of_exit();

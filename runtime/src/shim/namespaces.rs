@@ -1,9 +1,8 @@
 //! Unmounts other containers' mounts from the shim's mount namespace, so that the shim does not pin them.
 //!
-//! The shim's namespace is a copy of the host's. Where the host's mounts are not shared, what is
-//! unmounted there later stays mounted here: every other container's network namespace, bound to
-//! a file, would live as long as this shim, and so would what other containers' volumes are mounted from, and their shared
-//! memory. So all but its own are let go at the start.
+//! The shim's namespace is a copy of the host's. If the host's mounts are not shared, later unmounts on the host do not propagate here:
+//! other containers' bind-mounted network namespaces, volume backing mounts and shared memory would live as long as this shim. So the shim
+//! unmounts all but its own container's at startup.
 
 use std::fs::File;
 use std::io;
@@ -18,25 +17,25 @@ use skep_net::NetPaths;
 use crate::kernel::cgroup::unescape_mount_path;
 use crate::records::roots::{Roots, SHARED_MEMORY};
 
-/// Unmounts every bound namespace but `own`, and all volumes and shared memory but what is in one of the directories `used`.
+/// Unmounts every bind-mounted namespace except `keep_netns`, and all volumes and shared memory outside the directories in `used`.
 pub(super) fn unmount_other_containers_mounts<'a>(
-    own: Option<&Path>,
+    keep_netns: Option<&Path>,
     roots: &Roots,
     used: impl Iterator<Item = &'a Path>,
 ) {
     let namespaces = NetPaths::new(&roots.root, &roots.run_root).namespaces_directory();
-    if let Err(error) = release_netns_directory(own, &namespaces) {
+    if let Err(error) = release_netns_directory(keep_netns, &namespaces) {
         tracing::warn!(%error, "cannot remount the container's network namespace");
     }
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
-    // The table has no symbolic links in its paths.
-    let plain = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let (own, used) = (own.map(plain), used.map(plain).collect::<Vec<_>>());
-    let (volumes, containers) = (plain(&roots.volumes()), plain(&roots.container_run_root()));
+    // Paths in the mount table contain no symbolic links.
+    let canonical = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let (keep_netns, used) = (keep_netns.map(canonical), used.map(canonical).collect::<Vec<_>>());
+    let (volumes, containers) = (canonical(&roots.volumes()), canonical(&roots.container_run_root()));
     let is_used = |path: &Path| used.iter().any(|used| path.starts_with(used));
-    for path in
-        releasable_mounts(&table, &volumes, &containers).filter(|path| Some(path) != own.as_ref() && !is_used(path))
+    for path in releasable_mounts(&table, &volumes, &containers)
+        .filter(|path| Some(path) != keep_netns.as_ref() && !is_used(path))
     {
         if let Err(errno) = umount2(&path, MntFlags::MNT_DETACH) {
             tracing::debug!(path = %path.display(), %errno, "cannot unmount another container's mount");
@@ -44,15 +43,15 @@ pub(super) fn unmount_other_containers_mounts<'a>(
     }
 }
 
-/// Unmounts the directory of namespaces with all that is mounted in it, and mounts `own` again.
-fn release_netns_directory(own: Option<&Path>, directory: &Path) -> io::Result<()> {
-    let own = own.filter(|path| path.starts_with(directory));
-    let own = own.map(|path| Ok::<_, io::Error>((path, File::open(path)?))).transpose()?;
+/// Unmounts the netns directory with all its submounts, and mounts `keep_netns` again.
+fn release_netns_directory(keep_netns: Option<&Path>, directory: &Path) -> io::Result<()> {
+    let keep_netns = keep_netns.filter(|path| path.starts_with(directory));
+    let keep_netns = keep_netns.map(|path| Ok::<_, io::Error>((path, File::open(path)?))).transpose()?;
     if umount2(directory, MntFlags::MNT_DETACH).is_err() {
-        // It is mounted by itself from its first namespace on, not where that was made by an older release.
+        // The directory becomes a mount point with its first namespace, unless an older release created that namespace.
         return Ok(());
     }
-    let Some((path, namespace)) = own else { return Ok(()) };
+    let Some((path, namespace)) = keep_netns else { return Ok(()) };
     bind_mount_namespace_file(&namespace, path)
 }
 
@@ -62,13 +61,13 @@ pub(super) fn rebind_netns(path: &Path, mounts: &OwnedFd) -> io::Result<()> {
     if statfs(path)?.filesystem_type() == NSFS_MAGIC {
         return Ok(());
     }
-    let own = File::open("/proc/self/ns/mnt")?;
+    let shim_mounts = File::open("/proc/self/ns/mnt")?;
     unshare(CloneFlags::CLONE_FS)?;
     setns(mounts, CloneFlags::CLONE_NEWNS)?;
     let namespace = File::open(path);
-    setns(&own, CloneFlags::CLONE_NEWNS)?;
+    setns(&shim_mounts, CloneFlags::CLONE_NEWNS)?;
     let namespace = namespace?;
-    // Its file is there a moment before it.
+    // The file is created shortly before the namespace is mounted on it.
     if fstatfs(&namespace)?.filesystem_type() != NSFS_MAGIC {
         return Err(io::ErrorKind::NotFound.into());
     }
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_and_goes_is_found_in_the_table() {
+    fn shim_finds_netns_volume_and_shm_mounts_in_mountinfo() {
         let table = "22 1 0:4 / / rw - ext4 /dev/vda rw\n\
                      90 22 0:4 net:[1] /run/skep/netns/a\\040b rw shared:3 - nsfs nsfs rw\n\
                      91 22 0:4 net:[2] /run/skep/netns/c rw - nsfs nsfs rw\n\

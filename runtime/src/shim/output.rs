@@ -11,10 +11,10 @@ use crate::streams::stdio::HostStdio;
 const BURST_READS: usize = 16;
 /// Maximum reads of one stream after exit: more than a pipe can hold.
 const DRAIN_READS: usize = 1024;
-/// Bytes of one read.
+/// The read buffer size in bytes.
 const READ_SIZE: usize = 16 << 10;
 
-/// Passes output on.
+/// Forwards a container's output.
 pub(super) struct Output {
     pub(super) log: Log,
     /// Empty until the container writes output.
@@ -22,8 +22,8 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) fn new(settings: &LogSettings, place: &ShimContext) -> Self {
-        Self { log: Log::new(settings, place), buffer: Vec::new() }
+    pub(super) fn new(settings: &LogSettings, context: &ShimContext) -> Self {
+        Self { log: Log::new(settings, context), buffer: Vec::new() }
     }
 
     /// Whether the container has to wait, for its log or for a client.
@@ -40,7 +40,7 @@ impl Output {
         }
     }
 
-    /// Passes on all that is left: the container has ended.
+    /// Forwards the remaining output after the container has exited.
     pub(super) fn drain_remaining_output(&mut self, ends: &mut HostStdio, clients: &mut Clients) {
         for stream in [LogStream::Stdout, LogStream::Stderr] {
             for _ in 0..DRAIN_READS {

@@ -9,7 +9,7 @@ use crate::logs::LogStream;
 /// The source of a poll event.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EventSource {
-    /// A signal came.
+    /// A signal arrived.
     Signals,
     /// A client connects.
     Listener,
@@ -17,7 +17,7 @@ pub(super) enum EventSource {
     Output(LogStream),
     /// The process that blocks the log accepts more data, or has exited.
     Log,
-    /// The container takes input again.
+    /// The container's stdin is writable again.
     Input,
     /// A health check has written something.
     Probe,
@@ -49,7 +49,7 @@ impl<'a> PollSet<'a> {
         }
     }
 
-    /// Waits; returns what happened.
+    /// Waits, and returns the sources that are ready.
     pub(super) fn poll(mut self, timeout: PollTimeout) -> Vec<(EventSource, PollFlags)> {
         if poll(&mut self.fds, timeout).is_err() {
             return Vec::new();

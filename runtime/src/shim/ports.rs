@@ -27,7 +27,7 @@ use crate::shim_log;
 pub(super) struct Ports {
     held: HeldPorts,
     /// Listeners for the clients that no rule forwards.
-    doors: Option<Ipv6Listeners>,
+    ipv6_listeners: Option<Ipv6Listeners>,
     /// The socket to the proxy process, and when it started.
     listening: Option<(UnixStream, Instant)>,
     /// When to restart the proxy.
@@ -40,13 +40,13 @@ impl Ports {
     ///
     /// # Errors
     /// The ports cannot be bound in rootless mode.
-    pub(super) fn reserve(&mut self, place: &ShimContext, wanted: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
+    pub(super) fn reserve(&mut self, context: &ShimContext, published: &[HostPort], ipv4: &[HostPort]) -> Result<()> {
         if !skep_net::lacks_network_admin_rights() {
-            self.doors =
-                Ipv6Listeners::open(&wanted.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
-            self.held.reserve_ports(wanted);
-        } else if !wanted.is_empty() {
-            self.listening = Some((spawn_proxy(place, None)?, Instant::now()));
+            self.ipv6_listeners =
+                Ipv6Listeners::open(&published.iter().filter(|port| !ipv4.contains(port)).copied().collect::<Vec<_>>());
+            self.held.reserve_ports(published);
+        } else if !published.is_empty() {
+            self.listening = Some((spawn_proxy(context, None)?, Instant::now()));
         }
         Ok(())
     }
@@ -54,7 +54,7 @@ impl Ports {
     /// Releases all ports.
     pub(super) fn release(&mut self) {
         self.held.retain(&[]);
-        self.doors = None;
+        self.ipv6_listeners = None;
         self.listening = None;
         self.next = None;
     }
@@ -62,7 +62,7 @@ impl Ports {
     /// Becomes readable when a client is waiting and no proxy runs.
     pub(super) fn pending_client_fd(&self) -> Option<BorrowedFd<'_>> {
         let is_alone = self.listening.is_none() && self.next.is_none();
-        self.doors.as_ref().filter(|_| is_alone).map(AsFd::as_fd)
+        self.ipv6_listeners.as_ref().filter(|_| is_alone).map(AsFd::as_fd)
     }
 
     /// Becomes readable when the proxy process has exited: it sends nothing else.
@@ -76,51 +76,51 @@ impl Ports {
     }
 
     /// Handles the exit of the proxy process.
-    pub(super) fn on_proxy_exit(&mut self, place: &ShimContext) {
+    pub(super) fn on_proxy_exit(&mut self, context: &ShimContext) {
         let Some((_, since)) = self.listening.take() else { return };
-        tracing::warn!(container.id = %place.id, "the port proxy exited and will be restarted");
+        tracing::warn!(container.id = %context.id, "the port proxy exited and will be restarted");
         self.next = Some(Instant::now() + self.backoff.next_delay(since.elapsed()));
     }
 
     /// Restarts the proxy if that is due.
-    pub(super) fn restart_proxy_if_due(&mut self, place: &ShimContext, now: Instant) {
+    pub(super) fn restart_proxy_if_due(&mut self, context: &ShimContext, now: Instant) {
         if self.next.is_none_or(|next| now < next) {
             return;
         }
         self.next = None;
         // With IPv6 listeners, the proxy is only started for the next client.
-        if self.doors.is_none() {
-            self.start_proxy(place);
+        if self.ipv6_listeners.is_none() {
+            self.start_proxy(context);
         }
     }
 
     /// Starts the proxy process.
-    pub(super) fn start_proxy(&mut self, place: &ShimContext) {
-        match spawn_proxy(place, self.doors.as_ref()) {
+    pub(super) fn start_proxy(&mut self, context: &ShimContext) {
+        match spawn_proxy(context, self.ipv6_listeners.as_ref()) {
             Ok(stream) => self.listening = Some((stream, Instant::now())),
             Err(error) => {
                 self.next = Some(Instant::now() + self.backoff.next_delay(Duration::ZERO));
-                tracing::warn!(container.id = %place.id, error = %DisplayChain(&error), "cannot start the proxy for the published ports");
+                tracing::warn!(container.id = %context.id, error = %DisplayChain(&error), "cannot start the proxy for the published ports");
             }
         }
     }
 }
 
-/// Starts the proxy for a container's ports, or only for `doors`, and waits until it listens.
-fn spawn_proxy(place: &ShimContext, doors: Option<&Ipv6Listeners>) -> Result<UnixStream> {
+/// Starts the proxy for a container's ports, or only for `listeners`, and waits until it listens.
+fn spawn_proxy(context: &ShimContext, listeners: Option<&Ipv6Listeners>) -> Result<UnixStream> {
     let start = || -> io::Result<UnixStream> {
-        let (near, far) = UnixStream::pair()?;
-        let helper = Helper::new("skep-ports").args(["__ports"]).args(place.roots.helper_arguments(&place.id));
-        helper.spawn_detached(Some(place.mounts.as_fd()), Some(far.as_fd()))?;
-        drop(far);
-        doors.map_or(Ok(()), |doors| send_listeners(&near, doors))?;
-        Ok(near)
+        let (shim_end, helper_end) = UnixStream::pair()?;
+        let helper = Helper::new("skep-ports").args(["__ports"]).args(context.roots.helper_arguments(&context.id));
+        helper.spawn_detached(Some(context.mounts.as_fd()), Some(helper_end.as_fd()))?;
+        drop(helper_end);
+        listeners.map_or(Ok(()), |listeners| send_listeners(&shim_end, listeners))?;
+        Ok(shim_end)
     };
-    let near = start().map_err(Error::syscall_error("start the proxy for the published ports"))?;
-    let mut answer = String::new();
-    let read = BufReader::new(&near).read_line(&mut answer);
-    match (read, answer.trim_end()) {
-        (Ok(1..), "") => Ok(near),
+    let shim_end = start().map_err(Error::syscall_error("start the proxy for the published ports"))?;
+    let mut response = String::new();
+    let read = BufReader::new(&shim_end).read_line(&mut response);
+    match (read, response.trim_end()) {
+        (Ok(1..), "") => Ok(shim_end),
         (Ok(1..), refusal) => Err(Error::Refused(refusal.to_owned())),
         (Ok(0), _) => Err(Error::Refused("the proxy for the published ports was killed: see shims.log".to_owned())),
         (Err(error), _) => Err(Error::syscall_error("read (from the port proxy)")(error)),
@@ -131,8 +131,8 @@ fn spawn_proxy(place: &ShimContext, doors: Option<&Ipv6Listeners>) -> Result<Uni
 const SOCKETS_MAX: usize = 8;
 
 /// Sends the IPv6 listening sockets; the last message is empty.
-fn send_listeners(stream: &UnixStream, doors: &Ipv6Listeners) -> io::Result<()> {
-    let sockets = doors.sockets();
+fn send_listeners(stream: &UnixStream, listeners: &Ipv6Listeners) -> io::Result<()> {
+    let sockets = listeners.sockets();
     let count = sockets.chunks(SOCKETS_MAX).len();
     let mut messages = (1..).zip(sockets.chunks(SOCKETS_MAX));
     messages.try_for_each(|(number, some)| {
@@ -158,16 +158,16 @@ fn receive_listeners(stream: &UnixStream) -> io::Result<Vec<OwnedFd>> {
 pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     shim_log::init(&roots.root);
     nix::sys::prctl::set_name(c"skep-ports").ok();
-    let lead = || -> Result<()> {
+    let run_proxy = || -> Result<()> {
         setns(io::stdin(), CloneFlags::CLONE_NEWNS).map_err(|errno| Error::syscall_error("setns")(errno.into()))?;
         let shim = io::stdout().as_fd().try_clone_to_owned().map_err(Error::syscall_error("dup"))?;
         let shim = UnixStream::from(shim);
-        let given = if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim) };
-        let given = given.map_err(Error::syscall_error("take over the published ports"))?;
+        let inherited = if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim) };
+        let inherited = inherited.map_err(Error::syscall_error("take over the published ports"))?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
-        Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, given, shim)?)
+        Ok(skep_net::lead_to_ports(net, SandboxId::new(id)?, inherited, shim)?)
     };
-    match lead() {
+    match run_proxy() {
         Ok(()) => 0,
         Err(error) => {
             tracing::error!(container.id = %id, error = %DisplayChain(&error), "the proxy for the published ports failed");

@@ -18,17 +18,17 @@ use crate::records::config::HealthCheck;
 use crate::records::state::HealthResult;
 use crate::shim::health;
 
-/// Output kept of one probe, bytes.
+/// The maximum output stored per probe, in bytes.
 const OUTPUT_MAX: usize = 4096;
 
-/// Reads of a probe's output in a row, 1 KiB each: as much as a pipe can hold.
+/// The maximum number of consecutive 1 KiB reads of a probe's output: the capacity of a pipe.
 const BURST: usize = 64;
 
 /// Runs the probes of one container.
 #[derive(Debug)]
 pub(super) struct Prober {
     pub(super) check: HealthCheck,
-    /// When the next probe begins.
+    /// When the next probe starts.
     pub(super) next: Instant,
     running: Option<RunningProbe>,
     /// When the container was paused.
@@ -64,7 +64,7 @@ impl Prober {
         self.running.as_ref().and_then(|running| running.output.as_ref()).map(AsFd::as_fd)
     }
 
-    /// Whether a probe should begin now.
+    /// Whether a probe should start now.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.running.is_none() && now >= self.next
     }
@@ -90,7 +90,7 @@ impl Prober {
         }
     }
 
-    /// Begins a probe; a probe that cannot begin is a failed one.
+    /// Starts a probe; a probe that cannot start counts as failed.
     pub(super) fn start_probe(&mut self, container: &KernelConfig, init: ProcessId) -> Option<HealthResult> {
         let start = crate::kernel::process::now();
         let process = Process {
@@ -107,8 +107,8 @@ impl Prober {
             privileged: container.privileged,
         };
         let spawned = create_output_pipe().and_then(|(ours, theirs)| {
-            let again = theirs.try_clone()?;
-            let stdio = Stdio::Fds { stdin: None, stdout: Some(theirs), stderr: Some(again) };
+            let stderr_fd = theirs.try_clone()?;
+            let stdio = Stdio::Fds { stdin: None, stdout: Some(theirs), stderr: Some(stderr_fd) };
             Ok((ours, exec::spawn_pending(&config, stdio)))
         });
         let failed =
@@ -137,8 +137,8 @@ impl Prober {
                     return;
                 }
                 Ok(count) => {
-                    let room = OUTPUT_MAX.saturating_sub(running.text.len());
-                    running.text.extend_from_slice(&buffer[..count.min(room)]);
+                    let free_space = OUTPUT_MAX.saturating_sub(running.text.len());
+                    running.text.extend_from_slice(&buffer[..count.min(free_space)]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
@@ -150,7 +150,7 @@ impl Prober {
         }
     }
 
-    /// A child has ended: if it was the probe, here is its result.
+    /// Handles a child's exit, and returns the result if the child was the probe.
     pub(super) fn on_child_exit(&mut self, pid: i32, exit_code: i32) -> Option<HealthResult> {
         if self.running.as_ref().is_none_or(|running| running.process.pid != pid) {
             return None;
@@ -186,7 +186,7 @@ mod tests {
     use crate::kernel::status;
 
     #[test]
-    fn a_pause_does_not_count_against_a_probe() {
+    fn time_spent_paused_does_not_count_toward_health_probe_timeout() {
         let check = HealthCheck {
             test: Vec::new(),
             interval_ns: 0,
@@ -196,7 +196,7 @@ mod tests {
             retries: 1,
         };
         let (mut prober, now) = (Prober::new(check, Duration::ZERO), Instant::now());
-        let (left, later) = (Duration::from_millis(300), now + Duration::from_secs(5));
+        let (remaining, later) = (Duration::from_millis(300), now + Duration::from_secs(5));
         prober.running = Some(RunningProbe {
             process: PendingExec {
                 pid: i32::MAX,
@@ -206,17 +206,17 @@ mod tests {
             output: None,
             text: Vec::new(),
             start: Timestamp::UNIX_EPOCH,
-            deadline: now + left,
+            deadline: now + remaining,
             timed_out: false,
         });
         prober.pause_probe_timeout(now);
         prober.resume_probe_timeout(later);
         prober.kill_probe_if_overdue(later);
-        assert_eq!(prober.next_probe_deadline(), Some(later + left));
+        assert_eq!(prober.next_probe_deadline(), Some(later + remaining));
     }
 
     #[test]
-    fn output_without_end_leaves_time_for_the_deadline() {
+    fn endless_health_probe_output_does_not_block_its_timeout() {
         let check = HealthCheck {
             test: vec!["CMD".to_owned(), "yes".to_owned()],
             interval_ns: 1_000_000_000,
@@ -226,7 +226,7 @@ mod tests {
             retries: 1,
         };
         let mut prober = Prober::new(check, Duration::ZERO);
-        // More than any pipe holds, and never empty for now, as what `yes` prints.
+        // Like the output of `yes`: larger than any pipe, and always readable.
         let output = tempfile::tempfile().unwrap();
         output.set_len(1 << 30).unwrap();
         let mut reader = output.try_clone().unwrap();

@@ -12,21 +12,21 @@ impl Shim {
         self.record_state(Durability::Durable);
     }
 
-    /// As [`Self::save_state`], but a power cut may bring back what state.json said before.
+    /// Like [`Self::save_state`], but a power failure may restore the previous state.json.
     pub(super) fn save_state_unsynced(&mut self) {
         self.record_state(Durability::Whole);
     }
 
     fn record_state(&mut self, durability: Durability) {
         self.is_state_unsaved = self.disk.is_full();
-        let (state, paths, id) = (self.state.clone(), self.place.paths.clone(), self.place.id.clone());
+        let (state, paths, id) = (self.state.clone(), self.context.paths.clone(), self.context.id.clone());
         let durability = self.needed_durability(durability);
         self.record(move || log_write_error(&id, state.store(&paths, durability)));
     }
 
     /// Writes state.json and waits for it. The disk thread must be idle.
     pub(super) fn write_state_file(&self, durability: Durability) -> Result<()> {
-        self.state.store(&self.place.paths, self.needed_durability(durability))
+        self.state.store(&self.context.paths, self.needed_durability(durability))
     }
 
     /// Skips the disk sync for a container that is removed on exit: it is also removed after a power cut, whatever its
@@ -37,19 +37,20 @@ impl Shim {
 
     pub(super) fn log_write_error(&mut self, written: Result<()>) {
         if written.is_err() {
-            let id = self.place.id.clone();
+            let id = self.context.id.clone();
             self.record(move || log_write_error(&id, written));
         }
     }
 
     pub(super) fn log_warning(&mut self, message: &'static str) {
-        let id = self.place.id.clone();
+        let id = self.context.id.clone();
         self.record(move || tracing::warn!(container.id = %id, "{message}"));
     }
 
     /// Writes a container event to the journal.
     pub(super) fn emit_event(&mut self, action: &str, more: &[(&'static str, &str)]) {
-        let (journal, paths, action) = (Journal::new(&self.place.roots), self.place.paths.clone(), action.to_owned());
+        let (journal, paths, action) =
+            (Journal::new(&self.context.roots), self.context.paths.clone(), action.to_owned());
         let more: Vec<_> = more.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
         self.record(move || {
             let more: Vec<_> = more.iter().map(|(key, value)| (*key, value.as_str())).collect();

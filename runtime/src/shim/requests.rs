@@ -45,8 +45,8 @@ impl Shim {
                 kind::STDIN if !had_stdin && !self.clients.client_mut(index).wants_stdin() => {}
                 kind::STDIN if payload.is_empty() && self.rules.stdin_once => self.close_container_stdin(),
                 kind::STDIN => {
-                    if let Some(life) = self.phase.current_run_mut() {
-                        life.ends.write_stdin(&payload);
+                    if let Some(run) = self.phase.current_run_mut() {
+                        run.ends.write_stdin(&payload);
                     }
                 }
                 kind::WINDOW => {
@@ -74,7 +74,7 @@ impl Shim {
             return self.freeze_for_client(index);
         }
         let is_renewal = self.state.leased && matches!(request, Request::Lease { until_ms: Some(_) });
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let outcome = match &request {
             Request::Attach { .. } => {
                 self.emit_event("attach", &[]);
@@ -98,14 +98,14 @@ impl Shim {
             }
             Request::Pause => Some(self.set_container_frozen(true).inspect(|()| self.emit_event("pause", &[]))),
             Request::Unpause => Some(self.set_container_frozen(false).inspect(|()| self.emit_event("unpause", &[]))),
-            // A user's pause outlives this one.
+            // A pause by the user outlasts the hold.
             Request::Hold => return self.clients.client_mut(index).send_final_frame(kind::DONE, b""),
             Request::Resize { rows, columns } => Some(self.resize_terminal(*rows, *columns)),
-            Request::Reload => Some(Launch::load(&self.place.paths).map(|launch| self.rules.policy = launch.restart)),
-            Request::Names => Some(self.reload_dns().map(|ports| answer.extend(ports))),
+            Request::Reload => Some(Launch::load(&self.context.paths).map(|launch| self.rules.policy = launch.restart)),
+            Request::Names => Some(self.reload_dns().map(|ports| response.extend(ports))),
             Request::Files { source, sizes, signals } => Some(self.replace_memory_files(source, sizes, signals)),
             Request::SecretVariable { name } => {
-                Some(self.secret_env.value(name).map(|value| answer.extend(value.bytes())))
+                Some(self.secret_env.value(name).map(|value| response.extend(value.bytes())))
             }
             Request::Lease { until_ms } => Some(self.set_lease(*until_ms)),
         };
@@ -113,15 +113,15 @@ impl Shim {
         client.request = Some(request);
         match outcome {
             None => {}
-            Some(Ok(())) if is_renewal => client.send_final_frame(kind::DONE, &answer),
-            Some(Ok(())) => self.reply_when_recorded(index, kind::DONE, answer),
+            Some(Ok(())) if is_renewal => client.send_final_frame(kind::DONE, &response),
+            Some(Ok(())) => self.reply_when_recorded(index, kind::DONE, response),
             Some(Err(error)) => client.send_final_frame(kind::REFUSED, DisplayChain(&error).to_string().as_bytes()),
         }
     }
 
     /// Reloads the DNS server for the container's current networks. Returns its ports as JSON.
     fn reload_dns(&mut self) -> Result<Vec<u8>> {
-        let launch = Launch::load(&self.place.paths)?;
+        let launch = Launch::load(&self.context.paths)?;
         let missing = || Error::InvalidConfig("the container has no embedded DNS server".to_owned());
         let config = start::dns_config(launch.dns.as_ref().ok_or_else(missing)?);
         match &mut self.dns {
@@ -145,30 +145,30 @@ impl Shim {
     /// Replaces the contents of the in-memory files, now and for later runs, and signals the program.
     fn replace_memory_files(&mut self, source: &Path, sizes: &[Option<u64>], signals: &[Option<i32>]) -> Result<()> {
         let failed = || Error::syscall_error("read the contents of the in-memory files");
-        self.files = File::open(source).and_then(|news| self.files.with_updates(news, sizes)).map_err(failed())?;
+        self.files = File::open(source).and_then(|updates| self.files.with_updates(updates, sizes)).map_err(failed())?;
         let contents = self.files.read().map_err(failed())?;
-        let mut wanted = BTreeSet::new();
-        let replaced = match self.phase.current_run().and_then(|life| life.memory_files.as_ref()) {
+        let mut to_send = BTreeSet::new();
+        let replaced = match self.phase.current_run().and_then(|run| run.memory_files.as_ref()) {
             Some(files) => {
-                files.rewrite_changed_files(&contents, |index| wanted.extend(signals.get(index).copied().flatten()))
+                files.rewrite_changed_files(&contents, |index| to_send.extend(signals.get(index).copied().flatten()))
             }
             None => Ok(()),
         };
-        // Also when one of the files could not be written: the others have changed.
-        wanted.into_iter().for_each(|signal| self.signal_container(signal));
+        // Signal even if one file could not be written, because the others have changed.
+        to_send.into_iter().for_each(|signal| self.signal_container(signal));
         replaced.map_err(Error::syscall_error("write a secret or config to tmpfs"))
     }
 
     fn close_container_stdin(&mut self) {
-        if let Some(life) = self.phase.current_run_mut() {
-            life.ends.close_stdin_after_flush();
+        if let Some(run) = self.phase.current_run_mut() {
+            run.ends.close_stdin_after_flush();
         }
     }
 
     fn resize_terminal(&mut self, rows: u16, columns: u16) -> Result<()> {
         match &self.phase {
-            Phase::Running(life) => {
-                life.ends.resize(rows, columns).map_err(Error::syscall_error("resize the terminal"))?;
+            Phase::Running(run) => {
+                run.ends.resize(rows, columns).map_err(Error::syscall_error("resize the terminal"))?;
                 self.emit_event("resize", &[("height", &rows.to_string()), ("width", &columns.to_string())]);
                 Ok(())
             }
@@ -181,23 +181,23 @@ impl Shim {
         let signal = signal.unwrap_or(self.rules.stop_signal);
         self.signal_container(signal);
         if signal != libc::SIGKILL
-            && let Some(life) = self.phase.current_run_mut()
+            && let Some(run) = self.phase.current_run_mut()
         {
-            let patience = u64::try_from(timeout.unwrap_or(self.rules.stop_timeout)).ok().map(Duration::from_secs);
-            // A time that no clock reaches is never.
-            life.kill_at = patience.and_then(|patience| Instant::now().checked_add(patience));
+            let grace_period = u64::try_from(timeout.unwrap_or(self.rules.stop_timeout)).ok().map(Duration::from_secs);
+            // A deadline that overflows the clock means no deadline.
+            run.kill_at = grace_period.and_then(|grace_period| Instant::now().checked_add(grace_period));
         }
         self.thaw_if_frozen();
     }
 
-    /// Sends a signal to the program, if there is one.
+    /// Sends a signal to the container's main process, if it is running.
     pub(super) fn signal_container(&mut self, signal: i32) {
-        let Some(life) = self.phase.current_run() else { return };
-        match life.fence_pid {
-            // The pid cannot be another's: only this process can reap it.
-            None => sys::kill(life.init.pid, signal).ok(),
+        let Some(run) = self.phase.current_run() else { return };
+        match run.fence_pid {
+            // The PID cannot have been reused: only this process can reap it.
+            None => sys::kill(run.init.pid, signal).ok(),
             // A stopped fence would not pass on the exit.
-            Some(fence) => process::signal_unless_reaped(life.init, signal).and(sys::kill(fence, libc::SIGCONT)).ok(),
+            Some(fence) => process::signal_unless_reaped(run.init, signal).and(sys::kill(fence, libc::SIGCONT)).ok(),
         };
         self.emit_event("kill", &[("signal", &signal.to_string())]);
         if signal == libc::SIGKILL {

@@ -30,7 +30,7 @@ pub(super) struct ContainerRun {
     /// The enclosing fence, if any: the program's parent, which exits with the program's exit code.
     pub(super) fence_pid: Option<i32>,
     pub(super) external_fence: Option<ExternalFence>,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
     /// Its standard streams.
     pub(super) ends: HostStdio,
     /// Its files in memory, if it has any.
@@ -47,7 +47,7 @@ impl Phase {
     /// The current run, if any.
     pub(super) fn current_run(&self) -> Option<&ContainerRun> {
         match self {
-            Self::Running(life) => Some(life),
+            Self::Running(run) => Some(run),
             Self::Beginning | Self::Between(_) | Self::Over => None,
         }
     }
@@ -55,7 +55,7 @@ impl Phase {
     /// The current run, if any, for modification.
     pub(super) fn current_run_mut(&mut self) -> Option<&mut ContainerRun> {
         match self {
-            Self::Running(life) => Some(life),
+            Self::Running(run) => Some(run),
             Self::Beginning | Self::Between(_) | Self::Over => None,
         }
     }
@@ -67,10 +67,10 @@ pub(super) struct SupervisionSettings {
     pub(super) policy: RestartPolicy,
     pub(super) auto_remove: bool,
     pub(super) is_task: bool,
-    /// Standard input ends when the first client that wrote to it has left.
+    /// Close standard input when the first client that wrote to it disconnects.
     pub(super) stdin_once: bool,
     pub(super) stop_signal: i32,
-    /// Seconds; -1 is never.
+    /// In seconds; -1 waits forever.
     pub(super) stop_timeout: i64,
     pub(super) health_check: Option<HealthCheck>,
     pub(super) cgroup: CgroupPath,

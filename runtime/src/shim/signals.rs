@@ -12,7 +12,7 @@ use crate::kernel::process;
 /// From here on, signals are read from the descriptor.
 ///
 /// # Errors
-/// The kernel has no more descriptors.
+/// No file descriptors are left.
 pub(super) fn block_and_open_signalfd() -> Result<SignalFd> {
     let mut mask = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE, Signal::SIGCONT] {
@@ -28,11 +28,11 @@ impl Shim {
     pub(super) fn on_signals(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             if [libc::SIGTERM, libc::SIGINT, libc::SIGHUP].contains(&(signal.ssi_signo as i32)) {
-                // However well its program ends then, it has not done its work.
+                // Record an error: even if the task's process exits cleanly now, it has not completed its work.
                 if self.rules.is_task && !self.is_stop_requested() && self.phase.current_run().is_some() {
                     MACHINE_WENT_DOWN.clone_into(&mut self.state.error);
                 }
-                // The machine goes down: the container as after `stop`, but to come back at boot.
+                // The host is shutting down: stop the container as `stop` does, but let it restart at boot.
                 self.going_down = true;
                 self.stop_container(None, None);
             }
@@ -40,10 +40,10 @@ impl Shim {
         // Before the exit is recorded, because the fence may have acted first.
         self.enforce_lease();
         while let Ok(Some((pid, exit_code))) = process::try_reap_child(None) {
-            let Phase::Running(life) = &mut self.phase else { continue };
-            if life.fence_pid.unwrap_or(life.init.pid) == pid {
+            let Phase::Running(run) = &mut self.phase else { continue };
+            if run.fence_pid.unwrap_or(run.init.pid) == pid {
                 self.handle_container_exit(exit_code);
-            } else if let Some(result) = life.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code)) {
+            } else if let Some(result) = run.prober.as_mut().and_then(|prober| prober.on_child_exit(pid, exit_code)) {
                 self.handle_probe_result(result);
             }
         }

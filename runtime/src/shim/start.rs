@@ -40,7 +40,7 @@ pub(super) fn dns_config(settings: &DnsSettings) -> Config {
     Config { record_files: settings.record_files.clone(), links: settings.links.clone(), upstream }
 }
 
-/// The container's name server, which answers from this process; without it, the container still runs.
+/// Starts the container's DNS server in this process. If that fails, the container still runs.
 pub(super) fn start_dns_server(settings: &DnsSettings, (udp, tcp): (OwnedFd, OwnedFd)) -> Option<Server> {
     Server::new(dns_config(settings), udp.into(), tcp.into())
         .inspect_err(|error| tracing::warn!(%error, "cannot start the container's DNS server"))
@@ -70,7 +70,7 @@ impl Shim {
         let (mut ends, stdio) = HostStdio::new(launch.container.process.terminal, launch.stdin_open)
             .map_err(Error::syscall_error("pipe2"))?;
         let mut created =
-            kernel::create_fenced(&launch.container, &self.place.paths.bundle(), stdio, self.lease.fence_timer())?;
+            kernel::create_fenced(&launch.container, &self.context.paths.bundle(), stdio, self.lease.fence_timer())?;
         if let Some(master) = created.pty_master.take() {
             ends.set_terminal(master, launch.stdin_open).map_err(Error::syscall_error("open the terminal"))?;
         }
@@ -89,7 +89,7 @@ impl Shim {
             init,
             fence_pid: created.fence_pid,
             external_fence: None,
-            began: Instant::now(),
+            started_at: Instant::now(),
             ends,
             memory_files: created.memory_files.take(),
             prober: self.rules.health_check.clone().map(|check| {
@@ -108,23 +108,23 @@ impl Shim {
         self.state.error = String::new();
         self.state.health = self.rules.health_check.as_ref().map(|_| Health::starting());
         // Left by the previous run.
-        files::remove_file_and_temporary(&self.place.paths.health_file())?;
+        files::remove_file_and_temporary(&self.context.paths.health_file())?;
         self.write_state_file(Durability::Durable)?;
-        Journal::new(&self.place.roots).record_container_event_from_disk(&self.place.paths, "start", &[]);
+        Journal::new(&self.context.roots).record_container_event_from_disk(&self.context.paths, "start", &[]);
         self.trim_at = Some(Instant::now() + TRIM_DELAY);
         Ok(created.warnings)
     }
 
     /// Starts the next run, or postpones it; false if there will be none.
     pub(super) fn restart_container_process(&mut self) -> bool {
-        let again = Launch::load(&self.place.paths).and_then(|launch| {
-            let record: Option<ContainerRecord> = files::load_json(&self.place.paths.config_file())?;
+        let restarted = Launch::load(&self.context.paths).and_then(|launch| {
+            let record: Option<ContainerRecord> = files::load_json(&self.context.paths.config_file())?;
             if let Some(path) = super::network_namespace_path(&launch)
-                && let Err(error) = super::namespaces::rebind_netns(path, &self.place.mounts)
+                && let Err(error) = super::namespaces::rebind_netns(path, &self.context.mounts)
             {
                 if error.kind() == ErrorKind::NotFound
                     && let Some(NetworkMode::Container(other)) = record.as_ref().map(|record| &record.config.network)
-                    && self.place.roots.container_paths(other).config_file().exists()
+                    && self.context.roots.container_paths(other).config_file().exists()
                 {
                     self.wait_for_network_of(other);
                     return Ok(());
@@ -132,11 +132,11 @@ impl Shim {
                 return Err(Error::file_error("join the network at", path)(error));
             }
             kernel::delete(&launch.container)?;
-            record.iter().try_for_each(|record| ensure_bind_sources(&self.place.roots, &record.mounts))?;
+            record.iter().try_for_each(|record| ensure_bind_sources(&self.context.roots, &record.mounts))?;
             self.state.restart_count += 1;
             self.start_container_process(launch).map(drop)
         });
-        match again {
+        match restarted {
             Ok(()) => true,
             Err(error) => {
                 self.record_start_failure(&error);

@@ -16,13 +16,13 @@ use crate::streams::control::{StartReport, StartRequest};
 
 /// The start request and the descriptors that came with it.
 pub(super) struct StartInputs {
-    pub(super) place: ShimContext,
+    pub(super) context: ShimContext,
     /// The socket to the starter.
     pub(super) starter: UnixStream,
     pub(super) order: StartRequest,
     /// The client that is attached from the start.
     pub(super) first_client: Option<UnixStream>,
-    /// The name server's sockets: UDP, TCP.
+    /// The DNS server's sockets: UDP, TCP.
     pub(super) dns: Option<(OwnedFd, OwnedFd)>,
     /// The contents of the container's in-memory files.
     pub(super) files: ContentsMemfd,
@@ -33,7 +33,7 @@ pub(super) struct StartInputs {
 /// Receives the start request.
 ///
 /// # Errors
-/// The starter is gone, or has sent something else.
+/// The starter has disconnected or sent an invalid request.
 pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStream) -> Result<StartInputs> {
     let (text, fds) =
         descriptors::receive_with_fds(&starter).map_err(Error::syscall_error("receive the start request"))?;
@@ -48,7 +48,15 @@ pub(super) fn receive_start_request(roots: Roots, id: String, starter: UnixStrea
     let files = fds.next().ok_or_else(missing).map_err(Error::syscall_error("receive the start request"))?;
     let files = ContentsMemfd::from_received(files.into(), order.files.clone());
     let paths = roots.container_paths(&id);
-    Ok(StartInputs { place: ShimContext { roots, paths, id, mounts }, starter, order, first_client, dns, files, lock })
+    Ok(StartInputs {
+        context: ShimContext { roots, paths, id, mounts },
+        starter,
+        order,
+        first_client,
+        dns,
+        files,
+        lock,
+    })
 }
 
 /// Reports the outcome to the starter. It may have been killed: the container keeps running.

@@ -1,6 +1,6 @@
 //! Encodes client input and decodes process output on the socket of a [`Session`](super::session::Session).
 //!
-//! Does no input and output itself: a loop of poll(2) and an async runtime both drive it.
+//! Performs no I/O itself, so both a poll(2) loop and an async runtime can drive it.
 
 use crate::error::{Error, Result};
 use crate::streams::control::{self, Decoder, Ended, kind};
@@ -42,7 +42,7 @@ impl Input<'_> {
     /// Appends the encoded message to the socket's write buffer.
     pub fn encode(&self, buffer: &mut Vec<u8>) {
         match *self {
-            // Without a byte it would mean the end.
+            // An empty frame would mean EOF.
             Self::Stdin(b"") => {}
             Self::Stdin(bytes) => control::push_frame(buffer, kind::STDIN, bytes),
             Self::EndOfStdin => control::push_frame(buffer, kind::STDIN, b""),
@@ -62,12 +62,12 @@ pub struct OutputDecoder {
 }
 
 impl OutputDecoder {
-    /// Adds what was read.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.frames.push(bytes);
     }
 
-    /// The next whole message; `None` until more was read.
+    /// Returns the next complete message; `None` if more bytes are needed.
     ///
     /// # Errors
     /// [`Error::Refused`] if the streams are unavailable; or the data is not a valid message.
@@ -83,7 +83,7 @@ impl OutputDecoder {
                     return Ok(Some(Output::Ended(ended.exit_code)));
                 }
                 kind::REFUSED => return Err(Error::Refused(String::from_utf8_lossy(&payload).into_owned())),
-                // What a newer shim may say.
+                // Ignore unknown frame kinds, which a newer shim may send.
                 _ => {}
             }
         }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_bytes_of_input_are_not_its_end() {
+    fn stdin_write_of_no_bytes_is_not_encoded_as_eof() {
         let mut buffer = Vec::new();
         Input::Stdin(b"").encode(&mut buffer);
         assert!(buffer.is_empty());
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_passed_over_and_a_refusal_is_an_error() {
+    fn session_decoder_skips_unknown_frames_and_fails_on_refused_frame() {
         let mut decoder = OutputDecoder::default();
         decoder.push(&control::encode_frame(b'?', b"from the future"));
         decoder.push(&control::encode_frame(kind::STDERR, b"oh"));

@@ -9,10 +9,10 @@
 //! |---|---|---|
 //! | `R` | from the client | [`Request`] as JSON, first on every connection to a shim |
 //! | `X` | from the client | [`ExecRequest`] as JSON, in as many frames as it needs, the last one empty |
-//! | `0` | from the client | standard input; empty: its end |
+//! | `0` | from the client | standard input; empty means EOF |
 //! | `w` | from the client | terminal size: rows, columns, two bytes each, big endian |
-//! | `o` | from the client | nobody reads the output any more |
-//! | `l` | from the client | it leaves, and the input stays open |
+//! | `o` | from the client | the client no longer reads the output |
+//! | `l` | from the client | the client detaches, and the input stays open |
 //! | `t` | from the client | terminate the exec's processes if it disconnects; helpers up to 0.2.0 ignore it |
 //! | `h` | from the client | keepalive of a hold; shims up to 0.2.0 ignore it |
 //! | `1` `2` | to the client | standard output, standard error |
@@ -20,7 +20,7 @@
 //! | `f` | to the client | [`ExecStartError`] as JSON: it does not |
 //! | `k` | to the client | done |
 //! | `e` | to the client | refused: the reason as text |
-//! | `x` | to the client | [`Ended`] as JSON: the program ended; of a container, it is torn down |
+//! | `x` | to the client | [`Ended`] as JSON: the process has exited; a container has also been torn down |
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -59,7 +59,7 @@ pub(crate) mod kind {
     pub(crate) const ENDED: u8 = b'x';
 }
 
-/// What a client wants.
+/// A client's request to the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
@@ -92,8 +92,8 @@ pub(crate) enum Request {
     /// The container's networks in launch.json have changed; then `DONE` with the [`DnsPorts`](skep_net::DnsPorts) of
     /// its DNS server, which it keeps from now on.
     Names,
-    /// New contents of the files in memory, one after the other in the file at `source`, which exists until `DONE`. A
-    /// signal follows for each file that changed and has one. One without a size stays as it is.
+    /// New contents of the in-memory files, concatenated in the file at `source`, which exists until `DONE`. For each changed file, its
+    /// signal is sent, if it has one. A file without a size stays unchanged.
     Files { source: PathBuf, sizes: Vec<Option<u64>>, signals: Vec<Option<i32>> },
     /// Stop at this time (milliseconds since boot, including suspend) unless the lease is renewed; `None` cancels the
     /// lease. Then `DONE`.
@@ -113,7 +113,7 @@ pub(crate) struct ExecRequest {
 /// The response when the requested program is running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExecStarted {
-    /// The program, as the host sees it.
+    /// The exec process, as the host sees it.
     pub(crate) process: ProcessId,
     pub(crate) warnings: Vec<String>,
 }
@@ -122,7 +122,7 @@ pub(crate) struct ExecStarted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ExecStartError {
-    /// It cannot be executed in the container.
+    /// The command cannot be executed in the container.
     Process(ProcessError),
     /// The container has ended.
     NotRunning,
@@ -132,7 +132,7 @@ pub(crate) enum ExecStartError {
     Other(String),
 }
 
-/// How a program ended.
+/// The exit status of a process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ended {
     pub(crate) exit_code: i32,
@@ -148,8 +148,8 @@ pub(crate) enum StartReport {
     Failed { message: String, exit_code: i32 },
 }
 
-/// What a starter tells a shim, once, in one message; descriptors come with it in this order:
-/// container's lock, starter's mount namespace, attached client, name server UDP, name server TCP, contents of files.
+/// The single message that a starter sends to a shim. Descriptors are attached in this order: container's lock, starter's mount namespace,
+/// attached client, DNS UDP socket, DNS TCP socket, file contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StartRequest {
     pub(crate) attach: bool,
@@ -158,7 +158,7 @@ pub(crate) struct StartRequest {
     /// The size of each of the container's in-memory files, in bytes.
     #[serde(default)]
     pub(crate) files: Vec<u64>,
-    /// As of [`Request::Lease`].
+    /// As in [`Request::Lease`].
     #[serde(default)]
     pub(crate) lease_until_ms: Option<u64>,
 }
@@ -197,7 +197,7 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Adds what was read.
+    /// Appends received bytes.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -225,7 +225,7 @@ impl Decoder {
     }
 }
 
-/// Adds a value as JSON in frames of one kind, of which the last is empty: it may be longer than a frame.
+/// Appends a JSON value, which may be longer than one frame, as frames of one kind followed by an empty frame.
 pub(crate) fn push_chunked_json<T: Serialize>(buffer: &mut Vec<u8>, kind: u8, value: &T) {
     push_frame(buffer, kind, &serde_json::to_vec(value).unwrap_or_default());
     push_frame(buffer, kind, b"");
@@ -285,17 +285,17 @@ mod tests {
     use serde_json::Value;
     use skep_test_support::formats;
 
-    /// A shim is of the release that has started its container, and a command of another.
+    /// A shim runs the release that started its container, while a command may run another release.
     #[test]
-    fn shims_and_commands_of_different_releases_understand_each_other() {
-        fn is_understood<T: Serialize + serde::de::DeserializeOwned>(said: &Value) {
-            let text = said.to_string();
+    fn shim_control_protocol_is_compatible_across_releases() {
+        fn is_understood<T: Serialize + serde::de::DeserializeOwned>(fixture: &Value) {
+            let text = fixture.to_string();
             formats::is_written(&formats::read::<T>(&text), &text);
         }
-        let said: Value = serde_json::from_str(include_str!("../../tests/formats/shim.json")).unwrap();
-        said["requests"].as_array().unwrap().iter().for_each(is_understood::<Request>);
-        is_understood::<skep_net::DnsPorts>(&said["names"]);
-        is_understood::<Ended>(&said["ended"]);
+        let fixture: Value = serde_json::from_str(include_str!("../../tests/formats/shim.json")).unwrap();
+        fixture["requests"].as_array().unwrap().iter().for_each(is_understood::<Request>);
+        is_understood::<skep_net::DnsPorts>(&fixture["names"]);
+        is_understood::<Ended>(&fixture["ended"]);
         assert_eq!(encode_frame(kind::REQUEST, b"\"hold\""), b"R\0\0\0\x06\"hold\"");
         let of_client = [kind::STDIN, kind::WINDOW, kind::END_OF_OUTPUT, kind::LEAVE];
         let of_shim = [kind::STDOUT, kind::STDERR, kind::DONE, kind::REFUSED, kind::ENDED];
@@ -303,27 +303,27 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_too_long_is_an_error() {
+    fn oversized_shim_control_frame_is_rejected() {
         let mut decoder = Decoder::default();
         decoder.push(&[b'1', 0xff, 0, 0, 0]);
         assert!(decoder.next_frame().is_err());
     }
 
     #[test]
-    fn what_is_longer_than_a_frame_arrives_whole() {
-        let words: Vec<String> = vec!["x".repeat(PAYLOAD_MAX), "y".repeat(PAYLOAD_MAX)];
+    fn chunked_json_longer_than_one_frame_round_trips() {
+        let args: Vec<String> = vec!["x".repeat(PAYLOAD_MAX), "y".repeat(PAYLOAD_MAX)];
         let mut bytes = Vec::new();
-        push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &words);
-        let (mut near, mut far) = UnixStream::pair().unwrap();
-        let writer = std::thread::spawn(move || near.write_all(&bytes));
-        assert_eq!(read_chunked_json::<Vec<String>>(&mut far, kind::EXEC_REQUEST).unwrap(), words);
+        push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &args);
+        let (mut sender, mut receiver) = UnixStream::pair().unwrap();
+        let writer = std::thread::spawn(move || sender.write_all(&bytes));
+        assert_eq!(read_chunked_json::<Vec<String>>(&mut receiver, kind::EXEC_REQUEST).unwrap(), args);
         writer.join().unwrap().unwrap();
-        assert!(read_chunked_json::<Vec<String>>(&mut far, kind::EXEC_REQUEST).is_err());
+        assert!(read_chunked_json::<Vec<String>>(&mut receiver, kind::EXEC_REQUEST).is_err());
     }
 
-    /// Of whoever has the socket, in one piece: as a shim reads them, and a client.
+    /// Frames from any process that holds the socket, fed in one piece and decoded as both a shim and a client do.
     #[test]
-    fn hostile_frames_are_read_or_refused() {
+    fn hostile_shim_control_frames_are_parsed_or_rejected() {
         let resize = encode_json_frame(kind::REQUEST, &Request::Resize { rows: 24, columns: 80 });
         let input = [
             encode_frame(kind::STDIN, b"text"),
@@ -349,7 +349,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn frames_arrive_whole_however_they_are_cut(
+        fn shim_control_frames_are_reassembled_from_any_chunk_size(
             payloads in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 0..8),
             cut in 1_usize..64,
         ) {

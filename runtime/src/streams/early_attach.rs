@@ -34,7 +34,7 @@ use crate::streams::session::Session;
 /// A connection to a container's main process, which may not have started yet.
 #[derive(Debug)]
 pub enum Ahead {
-    /// It runs.
+    /// The container is already running.
     Running(Session),
     /// The process has not started yet.
     Awaited(Awaited),
@@ -60,9 +60,9 @@ impl Runtime {
         let (record, state) = self.record(name_or_id)?;
         let attach = Attach { stdin: attach.stdin && record.config.stdin_open, ..attach };
         if !state.status.is_active()
-            && let Some(awaited) = self.register_early_client(&record, &attach.shim_attach_request())?
+            && let Some(pending) = self.register_early_client(&record, &attach.shim_attach_request())?
         {
-            return Ok(Ahead::Awaited(awaited));
+            return Ok(Ahead::Awaited(pending));
         }
         self.attach(&record.id, attach).map(Ahead::Running)
     }
@@ -70,14 +70,14 @@ impl Runtime {
     /// A session that only reports the exit of the container's current run or, if it is not running, of its next.
     ///
     /// # Errors
-    /// [`Error::NoSuchContainer`]; [`Error::NotRunning`] for one that ends right now.
+    /// [`Error::NoSuchContainer`]; [`Error::NotRunning`] for a container that is just exiting.
     pub fn wait_for_next_exit(&self, name_or_id: &str) -> Result<Ahead> {
         let (record, state) = self.record(name_or_id)?;
         let request = Request::Wait { next: true };
         if !state.status.is_active()
-            && let Some(awaited) = self.register_early_client(&record, &request)?
+            && let Some(pending) = self.register_early_client(&record, &request)?
         {
-            return Ok(Ahead::Awaited(awaited));
+            return Ok(Ahead::Awaited(pending));
         }
         let socket = self.send_shim_request(&record.id, &request)?;
         Session::for_container(self.clone(), record.id, state.shim, socket).map(Ahead::Running)
@@ -102,7 +102,7 @@ impl Awaited {
         files::make_directory(&directory)?;
         let name = short_id(&random_id()).to_owned();
         let listener = files::open_socket(&directory, &format!("{name}.sock"), UnixListener::bind);
-        let awaited = Self {
+        let pending = Self {
             runtime: Box::new(runtime),
             id: record.id.clone(),
             name,
@@ -110,9 +110,9 @@ impl Awaited {
             terminal: record.config.tty,
             takes_input: matches!(request, Request::Attach { stdin: true, .. }),
         };
-        awaited.listener.set_nonblocking(true).map_err(Error::file_error("listen in", &directory))?;
-        files::store_json_without_sync(&directory.join(format!("{}.{}", awaited.id, awaited.name)), request)?;
-        Ok(awaited)
+        pending.listener.set_nonblocking(true).map_err(Error::file_error("listen in", &directory))?;
+        files::store_json_without_sync(&directory.join(format!("{}.{}", pending.id, pending.name)), request)?;
+        Ok(pending)
     }
 
     /// The session, once the container is started; `None` before.

@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 
 use crate::streams::control::{self, Decoder};
 
-/// Bytes of one read.
+/// The read buffer size in bytes.
 const READ_SIZE: usize = 8 << 10;
 
 /// A socket with its partly read frame and its send buffer.
@@ -20,25 +20,32 @@ pub(crate) struct FramedSocket {
     output: Vec<u8>,
     /// Close once everything is sent.
     closing: bool,
-    gone: bool,
+    disconnected: bool,
     /// The peer no longer reads. Its earlier data can still be read, followed by EOF.
-    deaf: bool,
+    write_closed: bool,
 }
 
 impl FramedSocket {
     pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        Ok(Self { stream, decoder: Decoder::default(), output: Vec::new(), closing: false, gone: false, deaf: false })
+        Ok(Self {
+            stream,
+            decoder: Decoder::default(),
+            output: Vec::new(),
+            closing: false,
+            disconnected: false,
+            write_closed: false,
+        })
     }
 
     /// Whether the other side is gone, or has been sent the last frame.
     pub(crate) fn is_closed(&self) -> bool {
-        self.gone || (self.closing && self.output.is_empty())
+        self.disconnected || (self.closing && self.output.is_empty())
     }
 
     /// Disconnects from the peer.
     pub(crate) fn disconnect(&mut self) {
-        self.gone = true;
+        self.disconnected = true;
     }
 
     /// Bytes that wait to be sent.
@@ -46,14 +53,14 @@ impl FramedSocket {
         self.output.len()
     }
 
-    /// Reads once what is there and returns whole frames.
+    /// Reads once and returns the complete frames.
     pub(crate) fn read_frames(&mut self) -> Vec<(u8, Vec<u8>)> {
         let mut buffer = [0; READ_SIZE];
         match self.stream.read(&mut buffer) {
-            Ok(0) => self.gone = true,
+            Ok(0) => self.disconnected = true,
             Ok(count) => self.decoder.push(&buffer[..count]),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            Err(_) => self.gone = true,
+            Err(_) => self.disconnected = true,
         }
         let mut frames = Vec::new();
         loop {
@@ -61,7 +68,7 @@ impl FramedSocket {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => return frames,
                 Err(_) => {
-                    self.gone = true;
+                    self.disconnected = true;
                     return frames;
                 }
             }
@@ -70,7 +77,7 @@ impl FramedSocket {
 
     /// Sends a frame, now or when the other side reads.
     pub(crate) fn send(&mut self, kind: u8, payload: &[u8]) {
-        if self.closing || self.gone || self.deaf {
+        if self.closing || self.disconnected || self.write_closed {
             return;
         }
         control::push_frame(&mut self.output, kind, payload);
@@ -93,7 +100,7 @@ impl FramedSocket {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => {
-                    self.deaf = true;
+                    self.write_closed = true;
                     sent = self.output.len();
                 }
             }
@@ -118,13 +125,13 @@ mod tests {
     use crate::streams::control::kind;
 
     #[test]
-    fn the_last_word_of_who_has_left_is_heard() {
-        let (near, mut far) = UnixStream::pair().unwrap();
-        let mut socket = FramedSocket::new(near).unwrap();
+    fn framed_socket_reads_final_frame_after_write_to_closed_peer() {
+        let (local, mut peer) = UnixStream::pair().unwrap();
+        let mut socket = FramedSocket::new(local).unwrap();
         let mut leave = Vec::new();
         control::push_frame(&mut leave, kind::LEAVE, b"");
-        far.write_all(&leave).unwrap();
-        drop(far);
+        peer.write_all(&leave).unwrap();
+        drop(peer);
         socket.send(kind::STDOUT, b"too late");
         assert!(!socket.is_closed());
         assert_eq!(socket.read_frames(), [(kind::LEAVE, Vec::new())]);

@@ -19,18 +19,18 @@ impl Runtime {
     /// The exit code of the run that `shim` supervised, after repairing what it left.
     ///
     /// # Errors
-    /// [`Error::HungUp`] when the shim lives, and has cut this client off.
+    /// [`Error::HungUp`] if the shim is alive and has disconnected this client.
     pub(crate) fn exit_code_after_disconnect(&self, id: &str, shim: Option<ProcessId>) -> Result<i32> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let Some((_, state)) = self.load_record_and_state(id)? else { return Ok(EXIT_CODE_KILLED) };
             match state.shim.filter(|now| now.is_alive()) {
                 None => break,
                 Some(now) if is_different_shim(now, shim) => return Ok(EXIT_CODE_KILLED),
-                Some(_) if state.status.is_active() && began.elapsed() > SHIM_EXIT_TIMEOUT => {
+                Some(_) if state.status.is_active() && started.elapsed() > SHIM_EXIT_TIMEOUT => {
                     return Err(Error::HungUp(id.to_owned()));
                 }
-                Some(_) if began.elapsed() > SHIM_TRANSITION_TIMEOUT => return Err(Error::Busy(id.to_owned())),
+                Some(_) if started.elapsed() > SHIM_TRANSITION_TIMEOUT => return Err(Error::Busy(id.to_owned())),
                 Some(_) => sleep(Duration::from_millis(10)),
             }
         }

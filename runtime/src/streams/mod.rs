@@ -1,7 +1,7 @@
 //! Streams to and from containers that are running or about to: attach, exec and statistics.
 //!
-//! Each is a value that its holder drives and may drop at any time. Nothing here touches the standard streams, the
-//! terminal or the signals of the calling process.
+//! Each stream is a value that the caller drives and may drop at any time. Nothing here touches the standard streams, the terminal or the
+//! signals of the calling process.
 
 pub(crate) mod attach;
 pub(crate) mod codec;

@@ -6,8 +6,8 @@
 //!
 //! The program may also be on another machine, to which the socket's bytes are carried: [`Session::remote`].
 //!
-//! A session may be dropped at any time: the program runs on, and what it prints goes where it would go without a client
-//! (the log of a container; nowhere for an executed program).
+//! A session may be dropped at any time: the process keeps running, and its output goes where it would without a client (to the log for a
+//! container; nowhere for an exec process).
 
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -40,7 +40,7 @@ enum PeerKind {
     Shim { runtime: Box<Runtime>, id: String, shim: Option<ProcessId> },
     /// The `exec` helper; the program is its child.
     Exec { id: String, program: ProcessId },
-    /// Another machine.
+    /// A process on another host.
     Elsewhere(Arc<dyn FarEnd>),
 }
 
@@ -79,8 +79,8 @@ impl Session {
     ///
     /// # Errors
     /// The socket cannot be made non-blocking.
-    pub fn remote(socket: UnixStream, far: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
-        Ok(Self::new(socket, PeerKind::Elsewhere(far))?.with_settings(terminal, takes_input, Vec::new()))
+    pub fn remote(socket: UnixStream, remote_end: Arc<dyn FarEnd>, terminal: bool, takes_input: bool) -> Result<Self> {
+        Ok(Self::new(socket, PeerKind::Elsewhere(remote_end))?.with_settings(terminal, takes_input, Vec::new()))
     }
 
     fn new(socket: UnixStream, kind: PeerKind) -> Result<Self> {
@@ -121,12 +121,12 @@ impl Session {
         &self.socket
     }
 
-    /// Who is at the other end.
+    /// The peer at the other end of the socket.
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// The non-blocking socket, and who is at its other end.
+    /// Returns the non-blocking socket and its peer.
     pub fn into_parts(self) -> (UnixStream, Peer) {
         (self.socket, self.peer)
     }
@@ -143,7 +143,7 @@ impl Peer {
     /// program has exited.
     ///
     /// # Errors
-    /// [`Error::InvalidSignal`]; the shim does not answer.
+    /// [`Error::InvalidSignal`], or the shim does not respond.
     pub fn signal(&self, number: i32) -> Result<()> {
         match &self.0 {
             PeerKind::Shim { runtime, id, .. } => match runtime.send_container_signal(id, &number.to_string()) {
@@ -156,11 +156,11 @@ impl Peer {
                 }
                 process::signal_if_alive(*program, number).map_err(Error::syscall_error("kill"))
             }
-            PeerKind::Elsewhere(far) => far.signal(number),
+            PeerKind::Elsewhere(remote_end) => remote_end.signal(number),
         }
     }
 
-    /// The process id that an executed program has on this machine.
+    /// The PID of an exec process on this host.
     pub fn pid(&self) -> Option<i32> {
         match &self.0 {
             PeerKind::Exec { program, .. } => Some(program.pid),
@@ -172,12 +172,12 @@ impl Peer {
     /// another host is waited for until then. Blocks for up to a minute while the container is repaired.
     ///
     /// # Errors
-    /// [`Error::HungUp`]: it runs on, this client was too slow; [`Error::ExecLost`].
+    /// [`Error::HungUp`] if the process is still running and this client was too slow; [`Error::ExecLost`].
     pub fn after_hang_up(&self) -> Result<i32> {
         match &self.0 {
             PeerKind::Shim { runtime, id, shim } => runtime.exit_code_after_disconnect(id, *shim),
             PeerKind::Exec { id, .. } => Err(Error::ExecLost(id.clone())),
-            PeerKind::Elsewhere(far) => far.after_hang_up(),
+            PeerKind::Elsewhere(remote_end) => remote_end.after_hang_up(),
         }
     }
 }

@@ -19,7 +19,7 @@ const RX_BYTES_INDEX: usize = 0;
 /// Index of the sent bytes.
 const TX_BYTES_INDEX: usize = 8;
 
-/// What a container uses, at one moment.
+/// A sample of a container's resource usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StatsSample {
     /// The container.
@@ -34,18 +34,18 @@ pub struct StatsSample {
     pub interfaces: BTreeMap<String, InterfaceTraffic>,
     /// The host's total CPU time, summed over all CPUs, in nanoseconds.
     pub cpus_ns: u64,
-    /// CPUs of this machine.
+    /// The host's CPU count.
     pub cpus: usize,
-    /// Memory of this machine, bytes.
+    /// The host's memory in bytes.
     pub memory_total: u64,
 }
 
 /// An interface's traffic counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct InterfaceTraffic {
-    /// What came in.
+    /// Received traffic.
     pub received: Traffic,
-    /// What went out.
+    /// Sent traffic.
     pub sent: Traffic,
 }
 
@@ -63,12 +63,12 @@ pub struct Traffic {
 }
 
 impl StatsSample {
-    /// Bytes that came in over all interfaces.
+    /// Bytes received on all interfaces.
     pub fn received_bytes(&self) -> u64 {
         self.interfaces.values().map(|traffic| traffic.received.bytes).sum()
     }
 
-    /// Bytes that went out.
+    /// Bytes sent on all interfaces.
     pub fn sent_bytes(&self) -> u64 {
         self.interfaces.values().map(|traffic| traffic.sent.bytes).sum()
     }
@@ -79,9 +79,9 @@ impl StatsSample {
 pub struct UsageSample {
     /// Its cgroup's counters.
     pub counted: Usage,
-    /// Bytes that came in over its interfaces.
+    /// Bytes received on the container's interfaces.
     pub received_bytes: u64,
-    /// Bytes that went out.
+    /// Bytes sent on the container's interfaces.
     pub sent_bytes: u64,
 }
 
@@ -105,7 +105,7 @@ pub struct TopRow {
 }
 
 impl Runtime {
-    /// What a container uses now.
+    /// Returns a container's current resource usage.
     ///
     /// # Errors
     /// [`crate::Error::NoSuchContainer`], or no cgroups.
@@ -138,12 +138,12 @@ impl Runtime {
         }
         let counted = self.counters(&record)?.read_resource_usage()?;
         let traffic = state.init.map(read_net_dev).unwrap_or_default();
-        let sum = |way: usize| counters(&traffic).filter_map(|(_, mut found)| found.nth(way)).sum();
+        let sum = |column: usize| counters(&traffic).filter_map(|(_, mut found)| found.nth(column)).sum();
         Ok(Some(UsageSample { counted, received_bytes: sum(RX_BYTES_INDEX), sent_bytes: sum(TX_BYTES_INDEX) }))
     }
 
     fn counters(&self, record: &ContainerRecord) -> Result<Paths> {
-        Ok(Paths::find_in_hierarchies(self.known.cgroup_hierarchies()?, &self.container_cgroup_path(record))?)
+        Ok(Paths::find_in_hierarchies(self.cache.cgroup_hierarchies()?, &self.container_cgroup_path(record))?)
     }
 
     /// The processes of a container.
@@ -167,13 +167,13 @@ impl Runtime {
 /// The processes in the PID namespace of a container's first process; only that process if the namespace is the host's.
 fn pids_in_same_namespace(first: i32) -> Vec<i32> {
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
-    let own = namespace(&first.to_string());
-    if own.is_none() || own == namespace("self") {
+    let init_namespace = namespace(&first.to_string());
+    if init_namespace.is_none() || init_namespace == namespace("self") {
         return vec![first];
     }
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbers = processes.filter_map(|entry| entry.file_name().into_string().ok());
-    numbers.filter(|pid| namespace(pid) == own).filter_map(|pid| pid.parse().ok()).collect()
+    numbers.filter(|pid| namespace(pid) == init_namespace).filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// The contents of /proc/PID/net/dev: the counters of the interfaces that a process sees.
@@ -193,11 +193,11 @@ fn counters(text: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = u64>
 fn parse_interface_traffic(text: &str) -> BTreeMap<String, InterfaceTraffic> {
     let traffic = |(name, counters): (&str, _)| {
         let counters: Vec<u64> = Iterator::collect(counters);
-        let way = |first: usize| {
+        let traffic_at = |first: usize| {
             let counter = |index: usize| counters.get(first + index).copied().unwrap_or(0);
             Traffic { bytes: counter(0), packets: counter(1), errors: counter(2), dropped: counter(3) }
         };
-        (name.to_owned(), InterfaceTraffic { received: way(RX_BYTES_INDEX), sent: way(TX_BYTES_INDEX) })
+        (name.to_owned(), InterfaceTraffic { received: traffic_at(RX_BYTES_INDEX), sent: traffic_at(TX_BYTES_INDEX) })
     };
     counters(text).map(traffic).collect()
 }
@@ -208,7 +208,7 @@ fn read_proc_status(pid: i32) -> Option<BTreeMap<String, String>> {
     Some(fields.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
 }
 
-/// One process as ps(1) would tell of it; `None` if it has ended.
+/// One process as ps(1) would report it; `None` if it has exited.
 pub(crate) fn read_top_row(pid: i32) -> Option<TopRow> {
     let status = read_proc_status(pid)?;
     let number = |name: &str| status.get(name).and_then(|text| text.split_whitespace().next()?.parse::<i64>().ok());
@@ -242,23 +242,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interfaces_but_the_loopback_are_told_each() {
+    fn stats_report_traffic_per_interface_except_loopback() {
         let text = "Inter-| Receive | Transmit\n face |bytes ...\n    lo: 9 0 0 0 0 0 0 0 9 0\n  eth0: 100 1 2 3 0 0 0 0 7 1\n\
                     eth1:5 1 0 0 0 0 0 0 3 1\n";
-        let told = parse_interface_traffic(text);
-        assert_eq!(told.keys().collect::<Vec<_>>(), ["eth0", "eth1"]);
+        let interfaces = parse_interface_traffic(text);
+        assert_eq!(interfaces.keys().collect::<Vec<_>>(), ["eth0", "eth1"]);
         let received = Traffic { bytes: 100, packets: 1, errors: 2, dropped: 3 };
-        assert_eq!((told["eth0"].received, told["eth0"].sent.bytes, told["eth1"].sent.bytes), (received, 7, 3));
+        assert_eq!(
+            (interfaces["eth0"].received, interfaces["eth0"].sent.bytes, interfaces["eth1"].sent.bytes),
+            (received, 7, 3)
+        );
     }
 
     #[test]
-    fn of_the_hosts_processes_only_the_first_is_a_containers() {
-        let own = std::process::id() as i32;
-        assert_eq!(pids_in_same_namespace(own), [own]);
+    fn pid_namespace_scan_returns_only_init_in_host_namespace() {
+        let pid = std::process::id() as i32;
+        assert_eq!(pids_in_same_namespace(pid), [pid]);
     }
 
     #[test]
-    fn this_process_has_a_row() {
+    fn top_row_is_read_for_current_process() {
         let row = read_top_row(std::process::id() as i32).unwrap();
         assert!(row.start <= crate::kernel::process::now());
         assert!(!row.command.is_empty());

@@ -27,7 +27,7 @@ pub(crate) struct HostStdio {
     terminal: bool,
     /// A slave descriptor, kept open so that the terminal does not hang up while no program has it open, as between two
     /// services of an init.
-    _kept: Option<OwnedFd>,
+    _slave: Option<OwnedFd>,
 }
 
 fn into_nonblocking_file(fd: OwnedFd) -> io::Result<File> {
@@ -62,7 +62,7 @@ impl HostStdio {
         if stdin_open {
             self.stdin = Some(into_nonblocking_file(master.try_clone()?)?);
         }
-        self._kept = Some(terminal::open_slave(master.as_fd())?);
+        self._slave = Some(terminal::open_slave(master.as_fd())?);
         self.outputs[0] = Some(into_nonblocking_file(master)?);
         Ok(())
     }
@@ -80,7 +80,7 @@ impl HostStdio {
         self.stdin.is_some() && self.stdin_waiting.len() > STDIN_MAX
     }
 
-    /// Reads some output; `None` when there is none now, or none any more.
+    /// Reads some output; `None` if none is available or the stream has ended.
     pub(crate) fn read_output(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
         let file = self.outputs[stream as usize].as_mut()?;
         loop {
@@ -103,7 +103,7 @@ impl HostStdio {
         }
     }
 
-    /// Input for the program.
+    /// Queues input for the process.
     pub(crate) fn write_stdin(&mut self, bytes: &[u8]) {
         if self.stdin.is_some() && !self.stdin_ends {
             self.stdin_waiting.extend_from_slice(bytes);
@@ -165,19 +165,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_that_nobody_has_for_a_while_is_read_on() {
+    fn terminal_output_is_still_read_after_slave_is_closed_and_reopened() {
         let OpenptyResult { master, slave } = openpty(None, None).unwrap();
         let (mut ends, _) = HostStdio::new(true, false).unwrap();
         ends.set_terminal(master, false).unwrap();
         let mut buffer = [0; 16];
-        let mut say = |program: OwnedFd, text: &str| {
+        let mut write_and_check = |program: OwnedFd, text: &str| {
             File::from(program).write_all(text.as_bytes()).unwrap();
             let count = ends.read_output(LogStream::Stdout, &mut buffer).unwrap();
             assert_eq!(&buffer[..count], text.as_bytes());
             assert_eq!(ends.read_output(LogStream::Stdout, &mut buffer), None);
             terminal::open_slave(ends.output_fd(LogStream::Stdout).unwrap()).unwrap()
         };
-        let again = say(slave, "before");
-        say(again, "later");
+        let reopened = write_and_check(slave, "before");
+        write_and_check(reopened, "later");
     }
 }

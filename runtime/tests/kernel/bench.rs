@@ -18,7 +18,7 @@ pub(crate) fn run(arguments: &[String]) {
     let layer = PathBuf::from(&arguments[0]);
     let number: usize = arguments[1].parse().unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let volatile = arguments.get(2).is_some_and(|word| word == "volatile");
+    let volatile = arguments.get(2).is_some_and(|arg| arg == "volatile");
     once(&layer, directory.path(), volatile);
     let mut times: Vec<Duration> = (0..number).map(|_| once(&layer, directory.path(), volatile)).collect();
     times.sort();
@@ -68,10 +68,10 @@ fn once(layer: &std::path::Path, base: &std::path::Path, volatile: bool) -> Dura
     };
     std::fs::create_dir_all(path("bundle")).unwrap();
     let stdio = Stdio::Fds { stdin: None, stdout: None, stderr: None };
-    let began = Instant::now();
+    let start_time = Instant::now();
     let mut created = kernel::create(&config, &path("bundle"), stdio).unwrap();
     kernel::start(&mut created).unwrap();
     waitpid(Pid::from_raw(created.init_pid), None).unwrap();
     kernel::delete(&config).unwrap();
-    began.elapsed()
+    start_time.elapsed()
 }

@@ -24,7 +24,7 @@ pub(crate) const CASES: &[Case] = &[
     ("confinement::no_program_is_found_by_way_of_a_descriptor", no_program_is_found_by_way_of_a_descriptor),
 ];
 
-/// Without a shell in between, which ignores signals of its own accord.
+/// Runs without a shell, because a shell would ignore some signals itself.
 const STATUS: [&str; 4] = [
     "grep",
     "-E",
@@ -110,15 +110,15 @@ fn nothing_of_the_caller_leaks_in(lab: &Lab) {
     let script = "ls /proc/$$/fd; env | sort; pwd; id -G; ulimit -Sn; cat /proc/self/oom_score_adj; \
                   cat /proc/self/timerslack_ns /proc/self/coredump_filter; \
                   cut -d ' ' -f 19 /proc/self/stat; ionice -p $$ | grep -c idle; grep Cpus_allowed_list /proc/self/status";
-    let own = fs::read_to_string("/proc/self/status").unwrap();
-    let processors = own.lines().find(|line| line.starts_with("Cpus_allowed_list")).unwrap();
+    let host_status = fs::read_to_string("/proc/self/status").unwrap();
+    let allowed_cpus = host_status.lines().find(|line| line.starts_with("Cpus_allowed_list")).unwrap();
     let expected = "0\n1\n2\nHOME=/root\nPATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n\
                     PWD=/\nSHLVL=1\n/\n0\n1024\n0\n50000\n00000033\n0\n0\n";
-    let expected = format!("{expected}{processors}");
+    let expected = format!("{expected}{allowed_cpus}");
     let running = sleeper(lab);
     assert_eq!(lab.script(script).text(), expected);
     assert_eq!(running.exec_script(script).text(), expected);
-    // Nor of the first process, which has waited for its start with sockets open.
+    // No descriptors leak into the first process either, although it had sockets open while waiting for its start.
     assert_eq!(running.exec_script("ls /proc/1/fd").text(), "0\n1\n2");
     running.stop();
     let unconfined = |arguments: &[&str]| KernelConfig { seccomp: Seccomp::Unconfined, ..lab.config(arguments) };
@@ -131,7 +131,7 @@ fn nothing_of_the_caller_leaks_in(lab: &Lab) {
 }
 
 fn own_program_cannot_be_overwritten(lab: &Lab) {
-    // Not for as long as it runs, nor later.
+    // Writing fails both while the binary runs (`ETXTBSY`) and afterwards (`EROFS`).
     let refused = format!("{} {}", libc::ETXTBSY, libc::EROFS);
     let running = sleeper(lab);
     let program = ["/proc/self/exe", "__inside"];
@@ -188,7 +188,7 @@ fn namespaces_are_its_own_or_the_hosts(lab: &Lab) {
         assert_ne!(lines[3], host_ipc);
     }
 
-    // Another container's, by path.
+    // Join another container's namespaces by path.
     let started = running.started();
     let mut joined =
         lab.config(&["sh", "-c", "hostname; readlink /proc/self/ns/net; ps -o args | grep -c '[s]leep 600'"]);
@@ -220,16 +220,16 @@ fn privileged_gets_what_the_host_has(lab: &Lab) {
     let mut config = lab.config(&["sh", "-c", script]);
     config.privileged = true;
     (config.masked_paths, config.read_only_paths) = (Vec::new(), Vec::new());
-    let own = fs::read_to_string("/proc/self/status").unwrap();
-    let bounding = own.lines().find_map(|line| line.strip_prefix("CapBnd:\t")).unwrap();
+    let host_status = fs::read_to_string("/proc/self/status").unwrap();
+    let bounding = host_status.lines().find_map(|line| line.strip_prefix("CapBnd:\t")).unwrap();
     let outcome = lab.run(&config);
     let expected = format!("CapEff:\t{bounding}\nSeccomp:\t0\nmounted\ndevices\n");
     assert!(outcome.stdout == expected, "{outcome:?}");
     let complete = u64::from_str_radix(bounding, 16).unwrap().count_ones();
-    let known: u32 = fs::read_to_string("/proc/sys/kernel/cap_last_cap").unwrap().trim().parse().unwrap();
-    assert_eq!(outcome.warnings.is_empty(), complete == known + 1, "{outcome:?}");
+    let last_cap: u32 = fs::read_to_string("/proc/sys/kernel/cap_last_cap").unwrap().trim().parse().unwrap();
+    assert_eq!(outcome.warnings.is_empty(), complete == last_cap + 1, "{outcome:?}");
 
-    // A single executed process of a container that is not.
+    // A privileged exec process in an unprivileged container.
     let running = sleeper(lab);
     let outcome = running.exec_with(process(&["sh", "-c", "grep -E '^(CapEff|Seccomp):' /proc/self/status"]), true, "");
     assert_eq!(outcome.text(), format!("CapEff:\t{bounding}\nSeccomp:\t2"));
@@ -279,10 +279,10 @@ fn working_directory_outside_is_refused(lab: &Lab) {
     running.stop();
 }
 
-/// A descriptor of a directory that whoever starts something here passes on without meaning to.
+/// Opens a directory descriptor that child processes inherit, as if leaked by accident.
 fn leak(directory: &Path) -> i32 {
     let directory = File::open(directory).unwrap();
-    // A number that nothing else has.
+    // Use a descriptor number that nothing else uses.
     fcntl(&directory, FcntlArg::F_DUPFD(100)).unwrap()
 }
 

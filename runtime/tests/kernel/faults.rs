@@ -80,7 +80,7 @@ fn executing_in_what_is_gone_is_refused(lab: &Lab) {
         input: String::new(),
     };
     let message = format!("container {} is not running", running.config.id);
-    // Someone else's process with the same id.
+    // Simulate an unrelated process that has reused the PID.
     let recycled = Started { start_time: started.start_time + 1, ..started };
     assert_eq!(running.exec_request(&request(recycled)).failure(), message);
     kernel::kill_all(&running.config, 9).unwrap();
@@ -105,7 +105,7 @@ fn whole_container_is_killed_without_its_own_pids(lab: &Lab) {
 }
 
 fn caller_has_to_be_prepared(lab: &Lab) {
-    // This very process has the host's mount namespace, and threads.
+    // The test process is in the host's mount namespace and has threads.
     let config = lab.config(&["true"]);
     let stdio = kernel::Stdio::Terminal;
     let error = kernel::create(&config, lab.directory.path(), stdio).unwrap_err();

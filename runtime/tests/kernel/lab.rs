@@ -55,22 +55,22 @@ impl Lab {
         self.directory.path().join(name)
     }
 
-    /// A container as docker makes it without any option.
+    /// The configuration of a container with Docker's defaults.
     pub(crate) fn config(&self, arguments: &[&str]) -> KernelConfig {
         let number = self.next.get();
         self.next.set(number + 1);
         let id = format!("rtk-{}-{number}", std::process::id());
-        let own = self.path("containers").join(&id);
-        fs::create_dir_all(own.join("bundle")).unwrap();
+        let container_dir = self.path("containers").join(&id);
+        fs::create_dir_all(container_dir.join("bundle")).unwrap();
         KernelConfig {
             state_dir: self.path("run/state"),
             filter_dir: self.path("run/filters"),
             rootfs: Rootfs {
                 lower_base: self.path("layers"),
                 lower: vec!["base".to_owned()],
-                upper: own.join("upper"),
-                work: own.join("work"),
-                merged: own.join("merged"),
+                upper: container_dir.join("upper"),
+                work: container_dir.join("work"),
+                merged: container_dir.join("merged"),
                 read_only: false,
                 volatile: false,
                 label: String::new(),
@@ -102,44 +102,44 @@ impl Lab {
         }
     }
 
-    fn own(&self, config: &KernelConfig) -> PathBuf {
+    fn container_directory(&self, config: &KernelConfig) -> PathBuf {
         self.path("containers").join(&config.id)
     }
 
-    /// Runs a container to its end.
+    /// Runs a container until it exits.
     pub(crate) fn run(&self, config: &KernelConfig) -> Outcome {
         self.start(config).finish()
     }
 
-    /// Runs the shell script in a container as docker makes it.
+    /// Runs the shell script in a container with Docker's defaults.
     pub(crate) fn script(&self, script: &str) -> Outcome {
         self.run(&self.config(&["sh", "-c", script]))
     }
 
-    /// Starts a container; it need not come up.
+    /// Starts a container; the start may fail.
     pub(crate) fn start(&self, config: &KernelConfig) -> Running {
         self.start_by(config, &[], "")
     }
 
-    /// Starts a container by way of another role, with something to type if it has a terminal.
+    /// Starts a container through a wrapper role, and types `input` if it has a terminal.
     pub(crate) fn start_by(&self, config: &KernelConfig, role: &[&str], input: &str) -> Running {
         self.start_with(config, role, Request { input: input.to_owned(), ..self.request(config) })
     }
 
-    /// What is asked of a shim, as a rule.
+    /// The default request to a shim.
     pub(crate) fn request(&self, config: &KernelConfig) -> Request {
-        let bundle = self.own(config).join("bundle");
+        let bundle = self.container_directory(config).join("bundle");
         Request { container: config.clone(), bundle, input: String::new(), starts: 1, probe: None }
     }
 
     pub(crate) fn start_with(&self, config: &KernelConfig, role: &[&str], request: Request) -> Running {
-        let own = self.own(config);
-        let out = own.join(format!("out-{}", self.bump()));
+        let container_dir = self.container_directory(config);
+        let out = container_dir.join(format!("out-{}", self.bump()));
         let shim = spawn(role, "__container", &request, &out);
         Running {
             config: config.clone(),
             shim: Some(shim),
-            role: role.iter().map(|word| (*word).to_owned()).collect(),
+            role: role.iter().map(|arg| (*arg).to_owned()).collect(),
             out,
             next: Cell::new(0),
         }
@@ -150,7 +150,7 @@ impl Lab {
         self.next.get()
     }
 
-    /// Mounts, cgroups and processes of ours on the host.
+    /// The mounts, cgroups and processes that this fixture has left on the host.
     pub(crate) fn leaks(&self) -> Vec<String> {
         let base = self.directory.path().display().to_string();
         let mut found: Vec<String> = fs::read_to_string("/proc/self/mountinfo")
@@ -179,7 +179,7 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         for hierarchy in fs::read_dir("/sys/fs/cgroup").unwrap() {
-            // Fails while another run of the tests uses it.
+            // This fails while another test run uses the cgroup.
             drop(fs::remove_dir(hierarchy.unwrap().path().join("rtk-kernel-test")));
         }
     }
@@ -187,7 +187,7 @@ impl Drop for Lab {
 
 pub(crate) fn process(arguments: &[&str]) -> Process {
     Process {
-        args: arguments.iter().map(|word| (*word).to_owned()).collect(),
+        args: arguments.iter().map(|arg| (*arg).to_owned()).collect(),
         env: vec!["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned()],
         cwd: "/".to_owned(),
         user: User::default(),
@@ -201,12 +201,12 @@ pub(crate) fn process(arguments: &[&str]) -> Process {
     }
 }
 
-/// Starts this program in a role, with a request in a file and answers in the directory `out`.
-fn spawn(way: &[impl AsRef<str>], role: &str, request: &impl serde::Serialize, out: &Path) -> Child {
+/// Starts this binary in a role, with its request in a file and its results in the directory `out`.
+fn spawn(wrapper: &[impl AsRef<str>], role: &str, request: &impl serde::Serialize, out: &Path) -> Child {
     fs::create_dir_all(out).unwrap();
     fs::write(out.join("request.json"), serde_json::to_vec(request).unwrap()).unwrap();
     Command::new(std::env::current_exe().unwrap())
-        .args(way.iter().map(AsRef::as_ref))
+        .args(wrapper.iter().map(AsRef::as_ref))
         .arg(role)
         .arg(out)
         .stdin(Stdio::null())
@@ -214,14 +214,14 @@ fn spawn(way: &[impl AsRef<str>], role: &str, request: &impl serde::Serialize, o
         .unwrap()
 }
 
-/// Looks until there is something to see; half a minute is a failure.
-pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Polls until `probe` returns a value; panics after 30 seconds.
+pub(crate) fn wait_for<T>(description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + Duration::from_secs(30);
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return found;
         }
-        assert!(Instant::now() < end, "waited too long for {what}");
+        assert!(Instant::now() < end, "waited too long for {description}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -236,7 +236,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Waits until its program runs.
+    /// Waits until the container's process is running.
     pub(crate) fn up(self) -> Self {
         self.started();
         self
@@ -281,13 +281,13 @@ impl Running {
         read_outcome(&out)
     }
 
-    /// Waits for its end.
+    /// Waits for the container to exit.
     pub(crate) fn finish(mut self) -> Outcome {
         self.shim.take().unwrap().wait().unwrap();
         read_outcome(&self.out)
     }
 
-    /// Kills everything in it and waits for its end.
+    /// Kills all processes in the container and waits for it to exit.
     pub(crate) fn stop(self) -> Outcome {
         self.started();
         kernel::kill_all(&self.config, 9).unwrap();
@@ -317,7 +317,7 @@ fn read_outcome(out: &Path) -> Outcome {
     serde_json::from_slice(&text).unwrap()
 }
 
-/// Executes a program in a container, apart from [`Running`].
+/// Executes a command in a container without going through [`Running`].
 pub(crate) fn execute(request: &ExecRequest, out: &Path) -> Outcome {
     spawn(&[""; 0], "__exec", request, out).wait().unwrap();
     read_outcome(out)

@@ -1,7 +1,7 @@
 //! Integration tests of the kernel module with real containers, checked from inside and from outside.
 //!
-//! This program is its own shim: the library executes it again, so it cannot run under the
-//! standard harness. Its own prints the same lines, and takes a name filter.
+//! This binary is its own shim: the library re-executes it, so it cannot run under the standard harness. The custom harness prints the same
+//! lines, and takes a name filter.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods)]
 
@@ -32,17 +32,17 @@ fn main() {
             .concat();
     let filters: Vec<&String> = arguments[1..].iter().filter(|text| !text.starts_with('-')).collect();
     let exact = arguments.iter().any(|text| text == "--exact");
-    let wanted = |name: &str| {
+    let is_selected = |name: &str| {
         filters.is_empty()
             || filters.iter().any(|filter| if exact { name == filter.as_str() } else { name.contains(filter.as_str()) })
     };
-    let (chosen, left): (Vec<Case>, Vec<Case>) = cases.into_iter().partition(|(name, _)| wanted(name));
+    let (chosen, filtered_out): (Vec<Case>, Vec<Case>) = cases.into_iter().partition(|(name, _)| is_selected(name));
     if arguments.iter().any(|text| text == "--list") {
         chosen.iter().for_each(|(name, _)| println!("{name}: test"));
         return;
     }
     println!("\nrunning {} tests", chosen.len());
-    let began = Instant::now();
+    let started = Instant::now();
     let lab = Lab::new();
     let mut failed = Vec::new();
     for (name, case) in &chosen {
@@ -63,8 +63,8 @@ fn main() {
         if failed.is_empty() { "ok" } else { "FAILED" },
         chosen.len() - failed.len().min(chosen.len()),
         failed.len(),
-        left.len(),
-        began.elapsed().as_secs_f64()
+        filtered_out.len(),
+        started.elapsed().as_secs_f64()
     );
     if !failed.is_empty() {
         println!("failures: {failed:#?}");

@@ -1,4 +1,4 @@
-//! The mount tree: what is there, what the user adds, and hostile images.
+//! Tests of the mount tree: default mounts, user mounts and hostile images.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -52,7 +52,7 @@ fn tmpfs(target: &str, options: &str) -> Mount {
 fn standard_tree_is_complete(lab: &Lab) {
     let outcome = lab.script("cut -d' ' -f1-4 /proc/mounts");
     let mounts: Vec<&str> = outcome.text().lines().collect();
-    let has = |start: &str, flags: &[&str]| {
+    let assert_mount = |start: &str, flags: &[&str]| {
         let line = mounts.iter().find(|line| line.starts_with(start));
         let line = line.unwrap_or_else(|| panic!("no {start} in {mounts:#?}"));
         let options: Vec<&str> = line.rsplit(' ').next().unwrap().split(',').collect();
@@ -60,17 +60,17 @@ fn standard_tree_is_complete(lab: &Lab) {
             assert!(options.contains(flag), "{flag} of {line}");
         }
     };
-    let quiet = ["rw", "nosuid", "nodev", "noexec"];
-    has("overlay / overlay", &["rw"]);
-    has("proc /proc proc", &quiet);
-    has("tmpfs /dev tmpfs", &["rw", "nosuid", "mode=755", "size=65536k"]);
-    has("devpts /dev/pts devpts", &["rw", "nosuid", "noexec", "gid=5", "mode=620", "ptmxmode=666"]);
-    has("mqueue /dev/mqueue mqueue", &quiet);
-    has("tmpfs /dev/shm tmpfs", &["rw", "nosuid", "nodev", "noexec", "size=65536k"]);
-    has("sysfs /sys sysfs", &["ro", "nosuid", "nodev", "noexec"]);
-    has("proc /proc/sys proc", &["ro", "nosuid", "nodev", "noexec"]);
+    let restricted_flags = ["rw", "nosuid", "nodev", "noexec"];
+    assert_mount("overlay / overlay", &["rw"]);
+    assert_mount("proc /proc proc", &restricted_flags);
+    assert_mount("tmpfs /dev tmpfs", &["rw", "nosuid", "mode=755", "size=65536k"]);
+    assert_mount("devpts /dev/pts devpts", &["rw", "nosuid", "noexec", "gid=5", "mode=620", "ptmxmode=666"]);
+    assert_mount("mqueue /dev/mqueue mqueue", &restricted_flags);
+    assert_mount("tmpfs /dev/shm tmpfs", &["rw", "nosuid", "nodev", "noexec", "size=65536k"]);
+    assert_mount("sysfs /sys sysfs", &["ro", "nosuid", "nodev", "noexec"]);
+    assert_mount("proc /proc/sys proc", &["ro", "nosuid", "nodev", "noexec"]);
     assert!(mounts.iter().any(|line| line.contains(" /sys/fs/cgroup")), "{mounts:#?}");
-    // Nothing of the host's tree, and nothing twice.
+    // No host mounts leak in, and nothing is mounted twice.
     let base = lab.directory.path().display().to_string();
     let others = mounts.iter().filter(|line| !line.starts_with("overlay / "));
     assert_eq!(others.filter(|line| line.contains(&base)).count(), 0, "{mounts:#?}");
@@ -92,12 +92,12 @@ fn binds_of_directories_and_files(lab: &Lab) {
          echo x > /ro/written || echo refused; echo x > /etc/hosts || echo refused; pwd",
     ]);
     config.mounts = vec![
-        // In the wrong order on purpose: a parent comes before what is below it.
+        // Deliberately out of order: a parent must be mounted before its submounts.
         tmpfs("/data/sub", ""),
         bind(&host, "/data", false),
         bind(&host, "/ro", true),
         bind(host.join("file"), "/deep/er/file", false),
-        // Through a link of the image.
+        // The target path goes through a symlink in the image.
         bind(host.join("file"), "/var/run/file", true),
     ];
     let file =
@@ -110,23 +110,23 @@ fn binds_of_directories_and_files(lab: &Lab) {
         "{outcome:?}"
     );
     assert_eq!(fs::read_to_string(host.join("written")).unwrap(), "in\n");
-    // Open to users that are not root, whatever mask the caller had.
+    // The created directories are accessible to non-root users, whatever the caller's umask.
     config.process.user.spec = "web".to_owned();
     config.process.args[2] = "cat /deep/er/file".to_owned();
     assert_eq!(lab.run(&config).text(), "from the host");
-    // Made for the mount, in the container's own layer only.
+    // The mount point is created only in the container's writable layer.
     assert!(config.rootfs.upper.join("deep/er/file").exists());
 }
 
-/// A file system mounted below a directory of the host, for as long as it lives.
+/// A guard for a submount of a host directory, unmounted on drop.
 struct Below(PathBuf);
 
 impl Below {
     fn new(lab: &Lab, name: &str) -> (PathBuf, Self) {
         let parent = lab.path(name);
-        let below = parent.join("below");
-        fs::create_dir_all(&below).unwrap();
-        let guard = Self(below.clone());
+        let submount = parent.join("below");
+        fs::create_dir_all(&submount).unwrap();
+        let guard = Self(submount.clone());
         guard.mount();
         (parent, guard)
     }
@@ -160,42 +160,42 @@ fn read_only_reaches_what_is_mounted_below(lab: &Lab) {
     config.mounts = vec![single];
     config.process.args[2] = "ls /m/below".to_owned();
     assert_eq!(lab.run(&config).text(), "");
-    let mut above = bind(&parent, "/m", true);
-    if let MountKind::Bind { writable_below, .. } = &mut above.kind {
+    let mut parent_bind = bind(&parent, "/m", true);
+    if let MountKind::Bind { writable_below, .. } = &mut parent_bind.kind {
         *writable_below = true;
     }
-    config.mounts = vec![above];
+    config.mounts = vec![parent_bind];
     config.process.args[2] = "touch /m/below/x && ls /m/below; touch /m/y || echo refused".to_owned();
     assert_eq!(lab.run(&config).text(), "seen\nx\nrefused");
 }
 
 fn later_mounts_travel_only_if_asked_for(lab: &Lab) {
-    let (parent, below) = Below::new(lab, "travel");
-    below.unmount();
-    // The host's tree has to be shared for anything to travel; make this part of it so.
+    let (parent, submount) = Below::new(lab, "travel");
+    submount.unmount();
+    // Mounts only propagate from a shared host mount, so make this directory shared.
     make_mount(&parent, nix::mount::MsFlags::MS_SHARED);
-    let with = |wanted: Propagation| {
+    let start_with = |mode: Propagation| {
         let mut config = lab.config(&["sleep", "600"]);
         let mut mount = bind(&parent, "/m", false);
         if let MountKind::Bind { propagation, .. } = &mut mount.kind {
-            *propagation = wanted;
+            *propagation = mode;
         }
         config.mounts = vec![mount];
         lab.start(&config).up()
     };
-    let (private, slave) = (with(Propagation::Rprivate), with(Propagation::Rslave));
-    below.mount();
+    let (private, slave) = (start_with(Propagation::Rprivate), start_with(Propagation::Rslave));
+    submount.mount();
     assert_eq!(private.exec_script("ls /m/below").text(), "");
     assert_eq!(slave.exec_script("ls /m/below").text(), "seen");
-    below.unmount();
+    submount.unmount();
     assert_eq!(slave.exec_script("ls /m/below").text(), "");
     private.stop();
     slave.stop();
-    drop(below);
+    drop(submount);
     nix::mount::umount2(&parent, nix::mount::MntFlags::MNT_DETACH).unwrap();
 }
 
-/// Makes a directory a mount of its own.
+/// Bind-mounts a directory onto itself.
 fn make_mount(directory: &Path, propagation: nix::mount::MsFlags) {
     let flags = nix::mount::MsFlags::MS_BIND;
     nix::mount::mount(Some(directory), directory, None::<&str>, flags, None::<&str>).unwrap();
@@ -204,7 +204,7 @@ fn make_mount(directory: &Path, propagation: nix::mount::MsFlags) {
 
 fn mounts_travel_to_a_host_that_shares(lab: &Lab) {
     let parent = lab.path("outwards");
-    // One mount in the other: with both the container can do the same.
+    // Two nested mounts, which must behave the same for the container.
     let inner = parent.join("inner");
     for directory in [&parent, &inner] {
         fs::create_dir_all(directory).unwrap();
@@ -222,7 +222,7 @@ fn mounts_travel_to_a_host_that_shares(lab: &Lab) {
     }
     config.mounts = vec![mount, tmpfs("/m/inner/below", "")];
     let running = lab.start(&config).up();
-    // What is mounted there for the container from the beginning is for it alone.
+    // A mount from the container's configuration does not propagate to the host.
     assert_eq!(running.exec_script("touch /m/inner/below/own").code, Some(0));
     assert!(!inner.join("below/own").exists());
     assert_eq!(running.exec_script("umount /m/inner/below").code, Some(0));
@@ -237,8 +237,8 @@ fn mounts_travel_to_a_host_that_shares(lab: &Lab) {
     nix::mount::umount2(&inner, nix::mount::MntFlags::MNT_DETACH).unwrap();
     nix::mount::mount(None::<&str>, &parent, None::<&str>, nix::mount::MsFlags::MS_PRIVATE, None::<&str>).unwrap();
     let refusal = lab.run(&config);
-    let words = format!("path {0} is mounted on {0} but it is not a shared mount", parent.display());
-    assert!(refusal.failure().starts_with(&words), "{refusal:?}");
+    let message = format!("path {0} is mounted on {0} but it is not a shared mount", parent.display());
+    assert!(refusal.failure().starts_with(&message), "{refusal:?}");
     nix::mount::umount2(&parent, nix::mount::MntFlags::MNT_DETACH).unwrap();
 }
 
@@ -304,7 +304,7 @@ fn second_start_keeps_files_and_nothing_else(lab: &Lab) {
         names.sort();
         names
     };
-    // Only mount points: no device node, link or file of ours in the image's layer.
+    // The layer gains only mount points: no device node, link or file from the runtime.
     assert_eq!(names(""), ["dev", "kept", "proc", "sys"]);
     assert!(names("dev").is_empty() && names("proc").is_empty() && names("sys").is_empty());
     config.process.args[2] = "rm /kept".to_owned();
@@ -375,22 +375,25 @@ fn links_out_of_the_container_stay_inside(lab: &Lab) {
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "something was made on the host");
 }
 
-/// Another container may have the directory, too, and would see the next mount on its way.
+/// Another container may share the directory, and would see the next mount while it is being set up.
 fn links_lead_no_mount_over_what_others_go_by(lab: &Lab) {
     let shared = lab.path("covering");
     fs::create_dir_all(&shared).unwrap();
-    for place in ["/", "/dev", "/dev/.skep", "/dev/.skep/1", "/proc/self"] {
-        let name = format!("leads-to{}", place.replace('/', "-"));
+    for link_target in ["/", "/dev", "/dev/.skep", "/dev/.skep/1", "/proc/self"] {
+        let name = format!("leads-to{}", link_target.replace('/', "-"));
         let layer = lab.path("layers").join(&name);
         fs::create_dir_all(&layer).unwrap();
-        symlink(place, layer.join("data")).unwrap();
+        symlink(link_target, layer.join("data")).unwrap();
         for mount in [bind(&shared, "/data", false), tmpfs("/data", "")] {
             let mut config = lab.config(&["true"]);
             config.rootfs.lower.insert(0, name.clone());
             config.mounts = vec![mount];
             let outcome = lab.run(&config);
             let failure = outcome.failure();
-            assert!(failure.contains(&format!("it resolves to {place}, where nothing can be mounted")), "{failure}");
+            assert!(
+                failure.contains(&format!("it resolves to {link_target}, where nothing can be mounted")),
+                "{failure}"
+            );
         }
     }
     let mut config = lab.config(&["true"]);

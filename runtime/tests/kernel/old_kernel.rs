@@ -1,7 +1,7 @@
-//! The same containers on a kernel as of 2018: every system call since Linux 5.1 answers ENOSYS.
+//! Runs the same containers on an emulated 2018 kernel: every system call added since Linux 5.1 returns `ENOSYS`.
 //!
-//! A filter put on before this program is executed again as shim or exec; it holds for all they
-//! start, the container included.
+//! A seccomp filter is installed before this binary is re-executed as shim or exec helper; all their descendants inherit it, including the
+//! container.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -21,7 +21,7 @@ const ROLE: &[&str] = &["__old-kernel"];
 /// The first number of the table all architectures share; Linux 4.18 has none of them.
 const FIRST_MISSING: u32 = 424;
 
-/// Puts the filter on and becomes this program in another role.
+/// Installs the filter and re-executes this binary in another role.
 pub(crate) fn become_old(arguments: &[String]) {
     sys::hide_calls_from(FIRST_MISSING);
     let error = Command::new(std::env::current_exe().unwrap()).args(arguments).exec();
@@ -32,7 +32,7 @@ fn new_calls_are_missing_there(lab: &Lab) {
     let mut config = lab.config(&["grep", "^Seccomp_filters:", "/proc/self/status"]);
     config.seccomp = skep_runtime::kernel::Seccomp::Unconfined;
     let outcome = lab.start_by(&config, ROLE, "").finish();
-    // One filter although the container has none: the emulation's.
+    // The container has no filter of its own, so this is the emulation's filter.
     assert_eq!(outcome.text(), "Seccomp_filters:\t1");
     assert!(sys::is_missing_after_hiding(FIRST_MISSING));
 }
@@ -97,11 +97,10 @@ fn pausing_and_cleaning_up_work(lab: &Lab) {
 }
 
 mod sys {
-    //! The filter, by hand: it must not depend on what it tests.
+    //! The filter is written by hand, so that it does not depend on the code under test.
     #![allow(unsafe_code)]
 
-    /// From here on, system calls numbered `first` and above answer ENOSYS, in this process and
-    /// in all it executes.
+    /// From here on, system calls numbered `first` and above return `ENOSYS`, in this process and in everything it executes.
     pub(super) fn hide_calls_from(first: u32) {
         let op = |code: u32, jump_true, jump_false, operand| libc::sock_filter {
             code: code as u16,
@@ -121,11 +120,11 @@ mod sys {
         assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
     }
 
-    /// Whether a thread that hid them finds calls missing; other threads keep them.
+    /// Whether the calls are missing in a thread that installed the filter; other threads are unaffected.
     pub(super) fn is_missing_after_hiding(first: u32) -> bool {
         let thread = std::thread::spawn(move || {
             hide_calls_from(first);
-            // SAFETY: an invalid descriptor and no memory: fails in either case.
+            // SAFETY: the call gets an invalid PID and no memory, so it fails with or without the filter.
             let result = unsafe { libc::syscall(libc::SYS_pidfd_open, -1, 0) };
             result == -1 && std::io::Error::last_os_error().raw_os_error() == Some(libc::ENOSYS)
         });

@@ -77,7 +77,7 @@ fn users_groups_and_homes(lab: &Lab) {
         assert_eq!(lab.run(&config).failure(), message);
         assert_eq!(running.exec(process).failure(), message);
     }
-    // Files of the image that nobody should wait for, or read to their end.
+    // The user lookup must neither block on such image files nor read them to the end.
     let outcome = running.exec_script("rm /etc/passwd && mknod /etc/passwd p");
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
     assert_eq!(running.exec_script("echo $HOME").text(), "/");
@@ -146,7 +146,7 @@ fn terminals(lab: &Lab) {
         config.process = with_terminal(user);
         let outcome = lab.start_by(&config, &[], "hello\n").finish();
         let text = outcome.text();
-        // What is typed shows wherever it happens to arrive.
+        // The echo of the typed input may appear anywhere in the output.
         let text = text.replacen("hello\n", "", 1);
         assert_eq!(text, "/dev/pts/0\n33 101\nall\nconsole\n\ngot hello");
     }
@@ -170,7 +170,7 @@ fn interrupts_reach_the_foreground(lab: &Lab) {
 }
 
 fn streams_belong_to_the_user(lab: &Lab) {
-    // As nginx' log files, which are links to these.
+    // Like nginx, whose log files are symlinks to these paths.
     let script = "echo out > /dev/stdout; echo err > /dev/stderr";
     let mut config = lab.config(&["sh", "-c", script]);
     config.process.user.spec = "1000".to_owned();
@@ -190,13 +190,13 @@ fn limits_and_masks(lab: &Lab) {
     config.process.umask = Some(0o027);
     config.process.oom_score_adj = Some(500);
     assert_eq!(lab.run(&config).text(), "100\n0\n0027\n500");
-    // More than this host may give: as much as there is, and a word about it.
-    let own = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).unwrap().1;
-    config.process.rlimits = vec![limit("nofile", own.saturating_mul(2), own.saturating_mul(2))];
+    // A limit above what this host allows is capped, with a warning.
+    let hard_limit = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).unwrap().1;
+    config.process.rlimits = vec![limit("nofile", hard_limit.saturating_mul(2), hard_limit.saturating_mul(2))];
     config.process.args[2] = "ulimit -Hn".to_owned();
     let outcome = lab.run(&config);
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
-    if outcome.text() == own.to_string() {
+    if outcome.text() == hard_limit.to_string() {
         assert!(outcome.warnings.iter().any(|text| text.contains("nofile")), "{outcome:?}");
     }
 }

@@ -81,7 +81,7 @@ fn every_hierarchy_is_joined(lab: &Lab) {
     };
     let pid = running.started().pid;
     check(&fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap());
-    // With a namespace of its own, all of them look like roots from inside.
+    // In a private cgroup namespace, every cgroup appears as the root.
     let inside = running.exec_script("cat /proc/self/cgroup /proc/1/cgroup");
     assert!(inside.text().lines().all(|line| line.ends_with(":/")), "{inside:?}");
     running.stop();
@@ -91,10 +91,10 @@ fn counters_and_pause(lab: &Lab) {
     let running = lab.start(&lab.config(&["sh", "-c", "while true; do :; done"])).up();
     let paths = Paths::find(&running.config.cgroup).unwrap();
     let busy = || paths.stats().unwrap().cpu_usage_ns;
-    let until = |what: &str, done: &dyn Fn() -> bool| {
+    let until = |message: &str, done: &dyn Fn() -> bool| {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(30);
         while !done() {
-            assert!(std::time::Instant::now() < end, "{what}");
+            assert!(std::time::Instant::now() < end, "{message}");
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
     };
@@ -106,11 +106,11 @@ fn counters_and_pause(lab: &Lab) {
     assert!(running.exec_script("true").failure().ends_with("is paused, unpause the container before exec"));
     let frozen = busy();
     std::thread::sleep(std::time::Duration::from_millis(30));
-    // It counts as frozen a moment before it leaves its processor.
-    let still = busy();
-    assert!(still - frozen < 1_000_000, "it goes on: {frozen} {still}");
+    // A process counts as frozen shortly before it leaves its CPU.
+    let later = busy();
+    assert!(later - frozen < 1_000_000, "it goes on: {frozen} {later}");
     paths.thaw().unwrap();
-    until("it does not go on", &|| busy() > still + 1_000_000);
+    until("it does not go on", &|| busy() > later + 1_000_000);
     paths.update(&CgroupLimits { memory: Some(64 << 20), ..CgroupLimits::default() }).unwrap();
     assert_eq!(paths.stats().unwrap().memory_limit, 64 << 20);
     // A paused container can be removed.

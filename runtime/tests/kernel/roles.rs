@@ -21,9 +21,9 @@ pub(crate) struct Request {
     pub bundle: PathBuf,
     /// Typed into the terminal.
     pub input: String,
-    /// How often it is started, by the same shim.
+    /// How many times the same shim starts the container.
     pub starts: u32,
-    /// Executed inside by the shim; the container is killed then.
+    /// A process that the shim executes in the container, which is then killed.
     pub probe: Option<Process>,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct ExecRequest {
     pub started: Started,
     pub process: Process,
     pub privileged: bool,
-    /// Typed into the terminal; what is behind `@ready@` once the program wrote "ready".
+    /// Typed into the terminal; the part after `@ready@` only once the program has written "ready".
     pub input: String,
 }
 
@@ -43,24 +43,24 @@ pub(crate) struct Started {
     pub start_time: u64,
 }
 
-/// What became of a program.
+/// The outcome of running a program.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub stdout: String,
     pub stderr: String,
-    /// As a shell shows it: 128 and the signal for a killed one.
+    /// The exit code as a shell reports it: 128 plus the signal for a killed process.
     pub code: Option<i32>,
-    /// Why it did not run.
+    /// The error, if the program did not run.
     pub error: Option<String>,
     pub error_code: i32,
     pub warnings: Vec<String>,
     pub oom_kills: u64,
-    /// Exit code of what the shim executed.
+    /// The exit code of the probe process.
     pub probe: Option<i32>,
 }
 
 impl Outcome {
-    /// What it wrote, if all went well.
+    /// The program's output, if it succeeded.
     #[track_caller]
     pub(crate) fn text(&self) -> &str {
         assert_eq!((&self.error, self.code), (&None, Some(0)), "{self:?}");
@@ -103,7 +103,7 @@ pub(crate) fn dispatch(arguments: &[String]) -> Option<i32> {
     Some(0)
 }
 
-/// Run by the container itself, as the program of the host that made it.
+/// Runs inside the container, as the host binary that created it.
 fn inside() {
     let program = "/proc/self/exe";
     let code = |result: std::io::Result<()>| result.map_or_else(|error| error.raw_os_error().unwrap(), |()| 0);
@@ -140,7 +140,7 @@ fn container(out: &Path) {
     }
 }
 
-/// The whole life of a container.
+/// Runs one full container lifecycle.
 fn once(request: &Request, out: &Path) -> Outcome {
     let config = &request.container;
     let mut outcome = Outcome::default();
@@ -191,8 +191,8 @@ fn is_reexecuted() -> bool {
     std::env::var_os("_SKEP_MOUNT_NAMESPACE").is_some()
 }
 
-/// Makes this process a caller with groups, files, a mask, limits, a processor, keys and a turn of its own, none of which may show
-/// inside.
+/// Gives this process unusual groups, descriptors, umask, limits, CPU affinity, keyring and priority, none of which may leak into the
+/// container.
 fn become_odd() {
     if is_reexecuted() {
         return;
@@ -204,9 +204,9 @@ fn become_odd() {
     std::mem::forget(file);
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, 333, hard).unwrap();
-    let mut processors = CpuSet::new();
-    processors.set(0).unwrap();
-    sched_setaffinity(Pid::from_raw(0), &processors).unwrap();
+    let mut cpus = CpuSet::new();
+    cpus.set(0).unwrap();
+    sched_setaffinity(Pid::from_raw(0), &cpus).unwrap();
     nix::sys::prctl::set_timerslack(9999).unwrap();
     std::fs::write("/proc/self/coredump_filter", "1").unwrap();
     fs::write("/proc/self/oom_score_adj", "500").unwrap();
@@ -254,7 +254,7 @@ fn watch(pid: i32, terminal: Option<OwnedFd>, input: &str, out: &Path, outcome: 
             None => input,
         };
         terminal.write_all(input.as_bytes()).unwrap();
-        // Ends with EIO once nobody has the other side open.
+        // The read ends with `EIO` once no process has the slave open.
         drop(terminal.read_to_end(&mut screen));
     }
     outcome.code = Some(match waitpid(Pid::from_raw(pid), None).unwrap() {
@@ -269,16 +269,16 @@ fn watch(pid: i32, terminal: Option<OwnedFd>, input: &str, out: &Path, outcome: 
 }
 
 mod sys {
-    //! What no wrapper has.
+    //! System calls that have no safe wrapper.
     #![allow(unsafe_code)]
 
     use std::ffi::CStr;
 
-    /// Behind others at the processors and the disks, with keys of one's own where the kernel has any.
+    /// Lowers the CPU and I/O priority, and joins a new session keyring if the kernel supports keyrings.
     pub(super) fn stand_back() {
         const OF_PROCESS: i32 = 1;
         const IDLE: i32 = 3 << 13;
-        // SAFETY: they take integers, and a name that is there for ever.
+        // SAFETY: the calls take only integers and a static C string.
         let set = unsafe {
             libc::nice(7);
             libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, c"odd".as_ptr());
@@ -290,9 +290,9 @@ mod sys {
     /// The name of this process' session keyring; empty where the kernel has none.
     pub(super) fn keyring() -> String {
         let mut description = [0_u8; 256];
-        let (operation, which) = (libc::KEYCTL_DESCRIBE, libc::KEY_SPEC_SESSION_KEYRING);
-        // SAFETY: it writes as many bytes as it is told, all of the array.
-        unsafe { libc::syscall(libc::SYS_keyctl, operation, which, description.as_mut_ptr(), description.len()) };
+        let (operation, keyring_id) = (libc::KEYCTL_DESCRIBE, libc::KEY_SPEC_SESSION_KEYRING);
+        // SAFETY: the kernel writes at most the given length, which is that of the array.
+        unsafe { libc::syscall(libc::SYS_keyctl, operation, keyring_id, description.as_mut_ptr(), description.len()) };
         let text = CStr::from_bytes_until_nul(&description).unwrap().to_string_lossy();
         text.rsplit(';').next().unwrap_or_default().to_owned()
     }

@@ -17,36 +17,51 @@ use skep_runtime::{
     Error, ExecOptions, LogOptions, LogStream, RemoveOptions, Runtime, StartOptions, StopOptions, Update,
 };
 
-use crate::fixture::{Case, Node, bind, is_running, is_there, volume};
+use crate::fixture::{Case, Node, bind, is_running, process_exists, volume};
 
 pub(crate) const ALL: &[Case] = &[
-    ("output_and_exit_code_are_kept", output_and_exit_code_are_kept),
-    ("a_foreground_run_misses_nothing", a_foreground_run_misses_nothing),
-    ("input_reaches_the_container_and_ends", input_reaches_the_container_and_ends),
+    ("container_output_and_exit_code_are_recorded", container_output_and_exit_code_are_recorded),
+    ("attached_start_receives_all_container_output", attached_start_receives_all_container_output),
+    ("attached_stdin_reaches_container_and_ends_with_eof", attached_stdin_reaches_container_and_ends_with_eof),
     ("exec_runs_in_the_container", exec_runs_in_the_container),
-    ("a_program_that_is_not_there_is_said", a_program_that_is_not_there_is_said),
-    ("stop_asks_then_kills", stop_asks_then_kills),
-    ("a_real_time_signal_ends_it_like_any_other", a_real_time_signal_ends_it_like_any_other),
-    ("the_rest_ends_with_the_first_process", the_rest_ends_with_the_first_process),
-    ("what_is_not_told_to_go_on_stops_by_itself", what_is_not_told_to_go_on_stops_by_itself),
-    ("the_restart_policy_counts", the_restart_policy_counts),
-    ("only_its_own_signal_means_that_it_is_to_stay_down", only_its_own_signal_means_that_it_is_to_stay_down),
-    ("names_are_unique_and_found_by_prefix", names_are_unique_and_found_by_prefix),
-    ("volumes_are_filled_kept_and_removed", volumes_are_filled_kept_and_removed),
-    ("the_umask_of_the_user_stays_outside", the_umask_of_the_user_stays_outside),
-    ("a_container_to_be_removed_is", a_container_to_be_removed_is),
-    ("pause_and_unpause", pause_and_unpause),
-    ("it_stands_still_until_the_last_who_holds_it_lets_go", it_stands_still_until_the_last_who_holds_it_lets_go),
-    ("a_container_stays_in_the_cgroup_that_it_was_made_in", a_container_stays_in_the_cgroup_that_it_was_made_in),
-    ("logs_follow_and_rotate", logs_follow_and_rotate),
-    ("limits_hold_and_change", limits_hold_and_change),
-    ("removal_is_refused_while_running", removal_is_refused_while_running),
-    ("a_terminal_is_one", a_terminal_is_one),
-    ("a_program_that_is_left_is_not_hung_up_on", a_program_that_is_left_is_not_hung_up_on),
-    ("what_stays_behind_holds_nothing_of_the_callers", what_stays_behind_holds_nothing_of_the_callers),
+    (
+        "missing_or_non_executable_command_fails_start_with_127_or_126",
+        missing_or_non_executable_command_fails_start_with_127_or_126,
+    ),
+    ("stop_sends_sigterm_then_sigkill_after_timeout", stop_sends_sigterm_then_sigkill_after_timeout),
+    ("real_time_signal_gives_exit_code_128_plus_signal", real_time_signal_gives_exit_code_128_plus_signal),
+    (
+        "host_pid_container_exits_with_its_init_despite_background_process",
+        host_pid_container_exits_with_its_init_despite_background_process,
+    ),
+    ("container_stops_when_its_lease_is_not_renewed", container_stops_when_its_lease_is_not_renewed),
+    ("restart_policy_counts_restarts_and_honours_maximum", restart_policy_counts_restarts_and_honours_maximum),
+    (
+        "kill_with_stop_signal_suppresses_restart_but_other_signal_does_not",
+        kill_with_stop_signal_suppresses_restart_but_other_signal_does_not,
+    ),
+    ("container_names_are_unique_and_id_prefixes_resolve", container_names_are_unique_and_id_prefixes_resolve),
+    ("volumes_are_populated_from_image_persisted_and_removed", volumes_are_populated_from_image_persisted_and_removed),
+    ("caller_umask_does_not_affect_container", caller_umask_does_not_affect_container),
+    ("auto_remove_deletes_container_and_anonymous_volumes", auto_remove_deletes_container_and_anonymous_volumes),
+    (
+        "paused_container_rejects_exec_and_can_be_unpaused_or_stopped",
+        paused_container_rejects_exec_and_can_be_unpaused_or_stopped,
+    ),
+    ("container_stays_frozen_until_last_hold_is_released", container_stays_frozen_until_last_hold_is_released),
+    ("container_keeps_cgroup_parent_it_was_created_with", container_keeps_cgroup_parent_it_was_created_with),
+    ("json_file_logs_can_be_followed_and_are_rotated", json_file_logs_can_be_followed_and_are_rotated),
+    ("memory_limit_is_enforced_and_can_be_updated", memory_limit_is_enforced_and_can_be_updated),
+    ("removing_running_container_requires_force", removing_running_container_requires_force),
+    ("tty_container_gets_pty_with_requested_size", tty_container_gets_pty_with_requested_size),
+    (
+        "detached_tty_exec_gets_no_sighup_and_its_output_is_drained",
+        detached_tty_exec_gets_no_sighup_and_its_output_is_drained,
+    ),
+    ("background_processes_do_not_inherit_caller_fds", background_processes_do_not_inherit_caller_fds),
 ];
 
-fn output_and_exit_code_are_kept(node: &Node) {
+fn container_output_and_exit_code_are_recorded(node: &Node) {
     let id = node.run(&node.shell("echo out; echo err >&2; printf part; exit 7"));
     assert_eq!(node.runtime.wait(&id).unwrap(), 7);
     let state = node.state(&id);
@@ -56,13 +71,13 @@ fn output_and_exit_code_are_kept(node: &Node) {
     assert_eq!(node.log(&id, LogStream::Stderr), "err\n");
     assert!(node.runtime.list(false).unwrap().is_empty());
     assert_eq!(node.runtime.list(true).unwrap()[0].id, id);
-    // It starts again, and again from the files it had.
+    // The container can be started again, with its existing files.
     node.runtime.start(&id).unwrap();
     node.runtime.wait(&id).unwrap();
     assert_eq!(node.log(&id, LogStream::Stdout), "out\npartout\npart");
 }
 
-fn a_foreground_run_misses_nothing(node: &Node) {
+fn attached_start_receives_all_container_output(node: &Node) {
     let id = node.create(&node.shell("i=0; while [ $i -lt 20000 ]; do echo line $i; i=$((i+1)); done; exit 3"));
     let output = node.helper("__start", &id, &[]).stdin(Stdio::null()).output().unwrap();
     assert_eq!(output.status.code(), Some(3), "{}", String::from_utf8_lossy(&output.stderr));
@@ -71,7 +86,7 @@ fn a_foreground_run_misses_nothing(node: &Node) {
     assert!(text.ends_with("line 19999\n"));
 }
 
-fn input_reaches_the_container_and_ends(node: &Node) {
+fn attached_stdin_reaches_container_and_ends_with_eof(node: &Node) {
     let mut config = node.config(&["cat"]);
     (config.stdin_open, config.stdin_once) = (true, true);
     let id = node.create(&config);
@@ -104,7 +119,7 @@ fn exec_runs_in_the_container(node: &Node) {
     assert!(String::from_utf8_lossy(&output.stderr).contains("is not running"));
 }
 
-fn a_program_that_is_not_there_is_said(node: &Node) {
+fn missing_or_non_executable_command_fails_start_with_127_or_126(node: &Node) {
     for (program, code) in [("/no/such/program", 127), ("nonesuch", 127), ("/etc/passwd", 126), ("/etc", 126)] {
         let id = node.create(&node.config(&[program]));
         let error = node.runtime.start(&id).unwrap_err();
@@ -129,29 +144,29 @@ impl WithImage for skep_runtime::config::ContainerConfig {
     }
 }
 
-fn stop_asks_then_kills(node: &Node) {
-    // So many seconds no clock can count.
+fn stop_sends_sigterm_then_sigkill_after_timeout(node: &Node) {
+    // `i64::MAX` seconds would overflow the clock.
     for timeout in [None, Some(i64::MAX)] {
         let polite = node.run(&node.shell("trap 'echo bye; exit 4' TERM; echo ready; while :; do sleep 0.1; done"));
         node.until_printed(&polite, "ready");
         node.runtime.stop(&polite, &StopOptions { signal: None, timeout }).unwrap();
         assert_eq!(node.state(&polite).exit_code, 4);
     }
-    let deaf = node.run(&node.shell("trap '' TERM; echo ready; while :; do sleep 0.1; done"));
-    node.until_printed(&deaf, "ready");
-    node.runtime.stop(&deaf, &StopOptions { signal: None, timeout: Some(1) }).unwrap();
-    assert_eq!(node.state(&deaf).exit_code, 137);
+    let ignores_term = node.run(&node.shell("trap '' TERM; echo ready; while :; do sleep 0.1; done"));
+    node.until_printed(&ignores_term, "ready");
+    node.runtime.stop(&ignores_term, &StopOptions { signal: None, timeout: Some(1) }).unwrap();
+    assert_eq!(node.state(&ignores_term).exit_code, 137);
     let killed = node.run(&node.config(&["sleep", "1000"]));
     node.runtime.kill(&killed, "KILL").unwrap();
-    // Not only soon: the next command finds it so.
+    // The exit is already recorded when `kill` returns.
     assert_eq!((node.state(&killed).status, node.state(&killed).exit_code), (Status::Exited, 137));
     assert!(matches!(node.runtime.kill(&killed, "KILL"), Err(Error::NotRunning(_))));
     assert!(matches!(node.runtime.kill(&killed, "NOPE"), Err(Error::InvalidSignal(_))));
 }
 
-fn a_real_time_signal_ends_it_like_any_other(node: &Node) {
+fn real_time_signal_gives_exit_code_128_plus_signal(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
-    // The first process of a namespace is not killed by any signal but SIGKILL.
+    // PID 1 of a namespace is not killed by any signal but SIGKILL.
     config.pid_mode = "host".to_owned();
     let id = node.run(&config);
     let output = node.exec(&id, &["sh", "-c", "kill -40 $$"]);
@@ -161,7 +176,7 @@ fn a_real_time_signal_ends_it_like_any_other(node: &Node) {
     assert_eq!(node.state(&id).status, Status::Exited);
 }
 
-fn the_rest_ends_with_the_first_process(node: &Node) {
+fn host_pid_container_exits_with_its_init_despite_background_process(node: &Node) {
     let mut config = node.shell("yes & exit 3");
     config.pid_mode = "host".to_owned();
     config.log.driver = "none".to_owned();
@@ -169,7 +184,7 @@ fn the_rest_ends_with_the_first_process(node: &Node) {
     assert_eq!(node.runtime.wait(&id).unwrap(), 3);
 }
 
-fn what_is_not_told_to_go_on_stops_by_itself(node: &Node) {
+fn container_stops_when_its_lease_is_not_renewed(node: &Node) {
     let mut config = node.shell("trap 'exit 5' TERM; echo ready; while :; do sleep 0.1; done");
     config.restart = RestartPolicy::Always;
     let id = node.create(&config);
@@ -181,7 +196,7 @@ fn what_is_not_told_to_go_on_stops_by_itself(node: &Node) {
     node.runtime.lease(&id, lease).unwrap();
     assert!(node.state(&id).leased && is_running(&node.state(&id)));
     node.until_printed(&id, "ready");
-    // The last word counts.
+    // The latest lease wins.
     node.runtime.lease(&id, Some(Duration::ZERO)).unwrap();
     assert_eq!(node.runtime.wait(&id).unwrap(), 5);
     let state = node.state(&id);
@@ -190,7 +205,7 @@ fn what_is_not_told_to_go_on_stops_by_itself(node: &Node) {
     assert!(matches!(node.runtime.lease(&id, lease), Err(Error::NotRunning(_))));
 }
 
-fn the_restart_policy_counts(node: &Node) {
+fn restart_policy_counts_restarts_and_honours_maximum(node: &Node) {
     let mut config = node.shell("echo life; exit 9");
     config.restart = RestartPolicy::OnFailure(2);
     let id = node.run(&config);
@@ -206,7 +221,7 @@ fn the_restart_policy_counts(node: &Node) {
     assert_eq!((state.status, state.stopped_by_user), (Status::Exited, true));
 }
 
-fn only_its_own_signal_means_that_it_is_to_stay_down(node: &Node) {
+fn kill_with_stop_signal_suppresses_restart_but_other_signal_does_not(node: &Node) {
     let mut config = node.shell("trap 'exit 4' TERM USR1; echo ready; while :; do sleep 0.1; done");
     (config.restart, config.stop_signal) = (RestartPolicy::Always, Some("USR1".to_owned()));
     let id = node.run(&config);
@@ -219,7 +234,7 @@ fn only_its_own_signal_means_that_it_is_to_stay_down(node: &Node) {
     assert!(node.state(&id).stopped_by_user);
 }
 
-fn names_are_unique_and_found_by_prefix(node: &Node) {
+fn container_names_are_unique_and_id_prefixes_resolve(node: &Node) {
     let mut config = node.config(&["true"]);
     config.name = Some("web".to_owned());
     let id = node.create(&config);
@@ -245,7 +260,7 @@ fn names_are_unique_and_found_by_prefix(node: &Node) {
     assert_eq!(node.runtime.list(true).unwrap().len(), 1);
 }
 
-fn volumes_are_filled_kept_and_removed(node: &Node) {
+fn volumes_are_populated_from_image_persisted_and_removed(node: &Node) {
     let mut config =
         node.shell("cat /data/file && stat -c %a:%u /data/file && readlink /data/sub/link && echo x > /data/new");
     config.mounts = vec![volume("honey", "/data"), volume("", "/scratch")];
@@ -267,22 +282,22 @@ fn volumes_are_filled_kept_and_removed(node: &Node) {
     assert!(error.contains("bind source path does not exist: /no/such/directory"), "{error}");
 }
 
-fn the_umask_of_the_user_stays_outside(node: &Node) {
-    let made = node.directory.path().join("made/for/it");
+fn caller_umask_does_not_affect_container(node: &Node) {
+    let created = node.directory.path().join("made/for/it");
     let mut config = node.shell("cat /etc/resolv.conf /etc/hosts /etc/hostname >/dev/null && ls /made && umask");
     config.user = Some("1000".to_owned());
-    config.mounts = vec![bind(&made, "/made", true)];
+    config.mounts = vec![bind(&created, "/made", true)];
     let before = umask(Mode::from_bits_truncate(0o077));
     let id = node.run(&config);
     umask(before);
     assert_eq!(node.runtime.wait(&id).unwrap(), 0, "{}", node.log(&id, LogStream::Stderr));
     assert_eq!(node.log(&id, LogStream::Stdout), "0022\n");
-    for directory in [made.as_path(), made.parent().unwrap()] {
+    for directory in [created.as_path(), created.parent().unwrap()] {
         assert_eq!(std::fs::metadata(directory).unwrap().permissions().mode() & 0o777, 0o755);
     }
 }
 
-fn a_container_to_be_removed_is(node: &Node) {
+fn auto_remove_deletes_container_and_anonymous_volumes(node: &Node) {
     let mut config = node.shell("exit 6");
     config.auto_remove = true;
     config.mounts = vec![volume("", "/scratch")];
@@ -297,7 +312,7 @@ fn a_container_to_be_removed_is(node: &Node) {
     assert!(node.runtime.list(true).unwrap().is_empty());
 }
 
-fn pause_and_unpause(node: &Node) {
+fn paused_container_rejects_exec_and_can_be_unpaused_or_stopped(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     node.runtime.pause(&id).unwrap();
     assert_eq!(node.state(&id).status, Status::Paused);
@@ -310,12 +325,13 @@ fn pause_and_unpause(node: &Node) {
     assert_eq!(node.state(&id).status, Status::Exited);
 }
 
-/// An archive that tells when it is written to, and takes nothing until nobody listens any more.
+/// An archive writer that signals each write, and blocks until the receiver is dropped.
 struct Waits(SyncSender<()>);
 
 impl Write for Waits {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        // The first is taken, to know that it has begun. A small archive is written in one piece, so the second has to hold it up.
+        // The test receives the first message to know that packing has started. A small archive takes one write, so a second send must
+        // block it.
         self.0.send(()).and_then(|()| self.0.send(())).ok();
         Ok(bytes.len())
     }
@@ -325,39 +341,39 @@ impl Write for Waits {
     }
 }
 
-fn it_stands_still_until_the_last_who_holds_it_lets_go(node: &Node) {
+fn container_stays_frozen_until_last_hold_is_released(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     assert_eq!(node.exec(&id, &["touch", "/tmp/changed"]).status.code(), Some(0));
-    // The shim hears who has let go before it answers anybody else.
+    // The shim processes released holds before it responds to any other request.
     let status = || node.runtime.lease(&id, None).map(|()| node.state(&id).status).unwrap();
     std::thread::scope(|scope| {
-        let begin = || {
+        let start_packing = || {
             let (archive, written) = sync_channel(0);
             let (runtime, id) = (node.runtime.clone(), &id);
             let packing = scope.spawn(move || runtime.pack_changes(id, true, &mut Waits(archive)));
             written.recv().unwrap();
             (written, packing)
         };
-        let (first, second) = (begin(), begin());
+        let (first, second) = (start_packing(), start_packing());
         for ((written, packing), expected) in [(first, Status::Paused), (second, Status::Running)] {
             drop(written);
             packing.join().unwrap().unwrap();
             assert_eq!(status(), expected);
         }
     });
-    // Its user's pause is nobody else's.
+    // Releasing a hold does not undo the user's pause.
     node.runtime.pause(&id).unwrap();
     node.runtime.pack_changes(&id, true, &mut std::io::sink()).unwrap();
     assert_eq!(status(), Status::Paused);
 }
 
-fn a_container_stays_in_the_cgroup_that_it_was_made_in(node: &Node) {
+fn container_keeps_cgroup_parent_it_was_created_with(node: &Node) {
     let mut roots = node.runtime.roots().clone();
     roots.cgroup_parent.push_str("/inner");
     let inner = roots.cgroup_parent.trim_start_matches('/').to_owned();
     let other = Runtime::open(roots).unwrap();
     let id = other.create(&node.config(&["sleep", "1000"])).unwrap().id;
-    // By a command that is told nothing.
+    // Start the container from a runtime that is not configured with that cgroup.
     node.runtime.start(&id).unwrap();
     let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", node.state(&id).init.unwrap().pid)).unwrap();
     assert!(cgroups.contains(&format!("/{inner}/{id}")), "{cgroups}");
@@ -367,7 +383,7 @@ fn a_container_stays_in_the_cgroup_that_it_was_made_in(node: &Node) {
     }
 }
 
-fn logs_follow_and_rotate(node: &Node) {
+fn json_file_logs_can_be_followed_and_are_rotated(node: &Node) {
     let mut config = node.shell("i=0; while [ $i -lt 300 ]; do echo line $i; i=$((i+1)); done; read x < /fifo");
     config.cmd[2] = format!("mkfifo /fifo; {}", config.cmd[2]);
     let options = [("max-size".to_owned(), "4k".to_owned()), ("max-file".to_owned(), "3".to_owned())];
@@ -378,7 +394,7 @@ fn logs_follow_and_rotate(node: &Node) {
     let mut reader = node.runtime.logs(&id, follow).unwrap();
     assert_eq!(reader.next().unwrap().unwrap().line, b"line 298\n");
     assert_eq!(reader.next().unwrap().unwrap().line, b"line 299\n");
-    // It lets the container's first process end, and is killed with it if that is faster.
+    // This exec lets the init process exit, and may be killed with the container before it finishes.
     let let_go = node.exec(&id, &["sh", "-c", "echo go > /fifo"]).status.code();
     assert!(matches!(let_go, Some(0 | 137)), "{let_go:?}");
     assert!(reader.next().is_none());
@@ -392,7 +408,7 @@ fn logs_follow_and_rotate(node: &Node) {
     assert!(matches!(node.runtime.logs(&silent, LogOptions::default()), Err(Error::LogNotReadable)));
 }
 
-fn limits_hold_and_change(node: &Node) {
+fn memory_limit_is_enforced_and_can_be_updated(node: &Node) {
     let mut config = node.shell("cat /dev/zero | tail");
     let limits = |memory, pids| Limits {
         cgroup: CgroupLimits { memory: Some(memory), pids, ..CgroupLimits::default() },
@@ -412,14 +428,14 @@ fn limits_hold_and_change(node: &Node) {
     let counted = node.runtime.stats(&idle).unwrap().cgroup.unwrap();
     assert!((1..=counted.cpu_usage_ns).contains(&used.cpu_ns), "{used:?} {counted:?}");
     assert!((1..=counted.memory_limit).contains(&used.memory_bytes), "{used:?} {counted:?}");
-    // What was read before holds no longer.
+    // Previously cached data must be invalidated.
     node.runtime.rename(&idle, "idle").unwrap();
     assert_eq!(node.runtime.stats(&idle).unwrap().name, "idle");
     node.runtime.stop(&idle, &StopOptions { signal: Some("KILL".to_owned()), timeout: None }).unwrap();
     assert_eq!((node.runtime.usage("idle").unwrap(), node.runtime.stats(&idle).unwrap().cgroup), (None, None));
 }
 
-fn removal_is_refused_while_running(node: &Node) {
+fn removing_running_container_requires_force(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.name = Some("busy".to_owned());
     let id = node.run(&config);
@@ -429,11 +445,11 @@ fn removal_is_refused_while_running(node: &Node) {
         "cannot remove container \"/busy\": container is running: stop the container before removing or force remove";
     assert_eq!(error, expected);
     node.runtime.remove("busy", &RemoveOptions { force: true, volumes: false }).unwrap();
-    assert!(!is_there(pid));
+    assert!(!process_exists(pid));
     assert!(node.runtime.resolve("busy").is_err());
 }
 
-fn a_terminal_is_one(node: &Node) {
+fn tty_container_gets_pty_with_requested_size(node: &Node) {
     let mut config = node.shell("tty; stty size; exit 2");
     (config.tty, config.stdin_open, config.terminal_size) = (true, true, Some((33, 77)));
     let id = node.create(&config);
@@ -442,9 +458,9 @@ fn a_terminal_is_one(node: &Node) {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "/dev/pts/0\r\n33 77\r\n");
 }
 
-fn a_program_that_is_left_is_not_hung_up_on(node: &Node) {
+fn detached_tty_exec_gets_no_sighup_and_its_output_is_drained(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
-    // More than a terminal holds: somebody has to read it.
+    // The output exceeds the terminal's buffer, so it must be drained.
     let script = "trap 'touch /hup' HUP; sleep 1; yes | head -c 100000; touch /survived; sleep 1000";
     let output = node.helper("__execute", &id, &["dt", "sh", "-c", script]).stdin(Stdio::null()).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
@@ -457,15 +473,15 @@ fn a_program_that_is_left_is_not_hung_up_on(node: &Node) {
     assert!(!exists("/hup"));
 }
 
-/// Whether anybody but this process still holds the end of a pipe to write into.
+/// Whether another process still holds the write end of the pipe.
 fn is_held(reader: &mut PipeReader) -> bool {
     let mut fds = [PollFd::new(reader.as_fd(), PollFlags::POLLIN)];
     poll(&mut fds, PollTimeout::ZERO).unwrap();
     !fds[0].revents().unwrap().contains(PollFlags::POLLHUP)
 }
 
-/// As a script's `exec 3>&1; id=$(skep run -d …)`, which ends when the last writer is gone.
-fn what_stays_behind_holds_nothing_of_the_callers(node: &Node) {
+/// Like a script's `exec 3>&1; id=$(skep run -d …)`, which ends only when the last writer closes the pipe.
+fn background_processes_do_not_inherit_caller_fds(node: &Node) {
     let leaking = || {
         let (reader, writer) = std::io::pipe().unwrap();
         // Not close-on-exec, unlike everything that the library opens.
@@ -485,7 +501,7 @@ fn what_stays_behind_holds_nothing_of_the_callers(node: &Node) {
     drop(writer);
     assert!(!is_held(&mut reader), "a program that was left, or its keeper, holds what its starter had open");
 
-    // The end of a session or a service is that of all that is in its cgroups.
+    // Ending a session or a service kills every process in its cgroups.
     let keeper = std::fs::read_dir("/proc").unwrap().flatten().find(|entry| {
         std::fs::read_to_string(entry.path().join("comm")).is_ok_and(|name| name == "skep-exec\n")
             && std::fs::read_to_string(entry.path().join("cmdline")).is_ok_and(|line| line.contains(&id))

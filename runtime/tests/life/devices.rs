@@ -7,9 +7,9 @@ use skep_runtime::config::{ContainerConfig, Device, DeviceRequest};
 use crate::fixture::{Case, Node};
 
 pub(crate) const ALL: &[Case] = &[
-    ("a_named_device_brings_what_its_file_says", a_named_device_brings_what_its_file_says),
-    ("what_a_device_needs_and_cannot_have_is_named", what_a_device_needs_and_cannot_have_is_named),
-    ("a_directory_stands_for_the_devices_in_it", a_directory_stands_for_the_devices_in_it),
+    ("cdi_device_applies_its_container_edits", cdi_device_applies_its_container_edits),
+    ("unsupported_or_failing_cdi_edits_are_named_in_error", unsupported_or_failing_cdi_edits_are_named_in_error),
+    ("device_directory_expands_to_the_devices_in_it", device_directory_expands_to_the_devices_in_it),
 ];
 
 fn describe(node: &Node, devices: &str) {
@@ -23,11 +23,11 @@ fn with_card(config: ContainerConfig, name: &str) -> ContainerConfig {
     ContainerConfig { device_requests: vec![DeviceRequest::of_names(vec![format!("skep.test/card={name}")])], ..config }
 }
 
-fn a_named_device_brings_what_its_file_says(node: &Node) {
+fn cdi_device_applies_its_container_edits(node: &Node) {
     let library = node.directory.path().join("library");
     std::fs::create_dir(&library).unwrap();
     std::fs::write(library.join("file"), "driver\n").unwrap();
-    // A vendor's hook finds the container's files as this one does: by the bundle that its input names.
+    // Like a vendor's hook, this one finds the container's files through the bundle path on its stdin.
     let hook = "bundle=$(sed 's/.*\"bundle\":\"\\([^\"]*\\)\".*/\\1/'); echo $0 $CARD > $bundle/../rootfs/hooked";
     let hook = hook.replace('\'', "''");
     describe(
@@ -60,7 +60,7 @@ fn a_named_device_brings_what_its_file_says(node: &Node) {
                     written\ndriver\nhook 2\n1\n";
     assert_eq!(node.log(&id, LogStream::Stdout), expected);
 
-    // What is nobody's is the container's user's.
+    // A device node without a specified owner belongs to the container's user.
     config = with_card(node.shell("stat -c '%u %g' /dev/card/full /dev/card/zero; echo x > /dev/card/full"), "one");
     config.user = Some("bee".to_owned());
     let id = node.run(&config);
@@ -69,7 +69,7 @@ fn a_named_device_brings_what_its_file_says(node: &Node) {
     assert!(node.log(&id, LogStream::Stderr).contains("No space left"), "{}", node.log(&id, LogStream::Stderr));
 }
 
-fn what_a_device_needs_and_cannot_have_is_named(node: &Node) {
+fn unsupported_or_failing_cdi_edits_are_named_in_error(node: &Node) {
     let edits = [
         ("rdt", "intelRdt: {closID: x}", "skep.test/card=rdt: it needs intelRdt, which is not supported"),
         ("net", "netDevices: [{hostInterfaceName: eth0, name: eth0}]", "netDevices, which is not supported"),
@@ -93,30 +93,30 @@ fn what_a_device_needs_and_cannot_have_is_named(node: &Node) {
         let id = node.create(&with_card(node.config(&["true"]), name));
         node.runtime.start(&id).unwrap_err().to_string()
     };
-    for (name, _, words) in edits {
-        let said = failure(name);
-        assert!(said.contains(words), "{name}: {said}");
+    for (name, _, expected) in edits {
+        let message = failure(name);
+        assert!(message.contains(expected), "{name}: {message}");
     }
     assert!(failure("none").contains("unresolvable CDI devices skep.test/card=none"));
     std::fs::write(node.directory.path().join("root/cdi/card.yaml"), "nonsense").unwrap();
     assert!(failure("rdt").contains("card.yaml: invalid type"), "{}", failure("rdt"));
 }
 
-fn a_directory_stands_for_the_devices_in_it(node: &Node) {
+fn device_directory_expands_to_the_devices_in_it(node: &Node) {
     let directory = node.directory.path().join("sound");
     std::fs::create_dir_all(directory.join("deep/none")).unwrap();
     std::fs::write(directory.join("file"), "").unwrap();
     for (name, minor) in [("null", 3), ("deep/zero", 5)] {
         mknod(&directory.join(name), SFlag::S_IFCHR, Mode::from_bits_truncate(0o666), makedev(1, minor)).unwrap();
     }
-    let with = |directory: &std::path::Path| {
+    let with_devices = |directory: &std::path::Path| {
         let source = directory.to_owned();
         let devices = vec![Device { source, target: "/dev/sound".to_owned(), permissions: "rwm".to_owned() }];
         ContainerConfig { devices, ..node.shell("cd /dev/sound; find * -type c; head -c1 deep/zero | wc -c") }
     };
-    let id = node.run(&with(&directory));
+    let id = node.run(&with_devices(&directory));
     assert_eq!(node.runtime.wait(&id).unwrap(), 0, "{}", node.log(&id, LogStream::Stderr));
     assert_eq!(node.log(&id, LogStream::Stdout), "deep/zero\nnull\n1\n");
-    let id = node.create(&with(&directory.join("deep/none")));
+    let id = node.create(&with_devices(&directory.join("deep/none")));
     assert!(node.runtime.start(&id).unwrap_err().to_string().contains("no device nodes found in"));
 }

@@ -5,14 +5,14 @@ use std::os::unix::net::UnixStream;
 
 use skep_runtime::{Input, Output, OutputDecoder, Result, Session};
 
-/// Copies until the program ends; its exit code.
+/// Copies the streams until the program exits, and returns its exit code.
 pub(crate) fn drive(session: Session) -> Result<i32> {
     let takes_input = session.takes_input();
     let (socket, peer) = session.into_parts();
     socket.set_nonblocking(false).unwrap();
     if takes_input {
         let socket = socket.try_clone().unwrap();
-        // Ends with the process.
+        // The thread is not joined; it ends with the process.
         std::thread::spawn(move || send_input(socket));
     }
     let mut socket = socket;

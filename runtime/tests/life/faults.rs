@@ -18,36 +18,45 @@ use skep_runtime::kernel::{CgroupPath, cgroup};
 use skep_runtime::state::Status;
 use skep_runtime::{RemoveOptions, Runtime, StopOptions, Update};
 
-use crate::fixture::{Case, Node, bind, is_there, roots, volume};
+use crate::fixture::{Case, Node, bind, process_exists, roots, volume};
 
 pub(crate) const ALL: &[Case] = &[
-    ("a_killed_shim_takes_its_container_along", a_killed_shim_takes_its_container_along),
-    ("a_shim_that_waits_to_leave_its_networks_is_not_killed", a_shim_that_waits_to_leave_its_networks_is_not_killed),
-    ("a_shim_that_is_held_answers_all_the_same", a_shim_that_is_held_answers_all_the_same),
-    ("a_full_disk_keeps_no_container_from_ending", a_full_disk_keeps_no_container_from_ending),
-    ("a_killed_shim_is_followed_by_another_where_the_policy_says_so", a_killed_shim_is_followed_by_another),
-    ("an_end_is_seen_on_a_read_only_disk", an_end_is_seen_on_a_read_only_disk),
-    ("an_exit_code_outlasts_a_read_only_disk", an_exit_code_outlasts_a_read_only_disk),
-    ("nothing_keeps_a_container_from_ending", nothing_keeps_a_container_from_ending),
-    ("whoever_waits_learns_of_a_killed_shim", whoever_waits_learns_of_a_killed_shim),
-    ("an_attached_client_learns_of_a_killed_shim", an_attached_client_learns_of_a_killed_shim),
-    ("a_client_that_is_cut_off_is_told", a_client_that_is_cut_off_is_told),
-    ("who_talks_nonsense_to_a_shim_does_it_no_harm", who_talks_nonsense_to_a_shim_does_it_no_harm),
-    ("a_damaged_container_is_in_nobodys_way", a_damaged_container_is_in_nobodys_way),
-    ("half_made_containers_are_swept", half_made_containers_are_swept),
-    ("a_container_being_made_is_not_swept", a_container_being_made_is_not_swept),
-    ("a_creation_that_fails_leaves_nothing", a_creation_that_fails_leaves_nothing),
-    ("a_volume_is_filled_or_empty", a_volume_is_filled_or_empty),
-    ("a_removal_that_was_cut_off_is_carried_on_as_meant", a_removal_that_was_cut_off_is_carried_on_as_meant),
-    ("a_killed_starter_leaves_nothing", a_killed_starter_leaves_nothing),
-    ("a_recovery_that_was_cut_off_is_carried_on", a_recovery_that_was_cut_off_is_carried_on),
-    ("what_a_killed_rename_left_is_free", what_a_killed_rename_left_is_free),
-    ("what_is_to_be_removed_is_removed_by_the_next", what_is_to_be_removed_is_removed_by_the_next),
-    ("commands_may_be_killed_anywhere", commands_may_be_killed_anywhere),
-    ("a_reboot_starts_what_is_to_run", a_reboot_starts_what_is_to_run),
+    ("container_of_killed_shim_is_killed_and_marked_exited", container_of_killed_shim_is_killed_and_marked_exited),
+    ("stop_does_not_kill_shim_waiting_for_network_lock", stop_does_not_kill_shim_waiting_for_network_lock),
+    ("requests_to_sigstopped_shim_still_succeed", requests_to_sigstopped_shim_still_succeed),
+    ("containers_can_be_stopped_and_removed_on_full_disk", containers_can_be_stopped_and_removed_on_full_disk),
+    ("restart_policy_applies_after_shim_is_killed", restart_policy_applies_after_shim_is_killed),
+    ("container_exit_is_detected_on_read_only_disk", container_exit_is_detected_on_read_only_disk),
+    ("container_exit_code_is_preserved_on_read_only_disk", container_exit_code_is_preserved_on_read_only_disk),
+    (
+        "container_can_be_stopped_despite_sigstop_freezer_or_ptrace",
+        container_can_be_stopped_despite_sigstop_freezer_or_ptrace,
+    ),
+    ("wait_returns_137_when_shim_is_killed", wait_returns_137_when_shim_is_killed),
+    ("attached_client_exits_when_shim_is_killed", attached_client_exits_when_shim_is_killed),
+    ("slow_attached_client_is_disconnected_with_an_error", slow_attached_client_is_disconnected_with_an_error),
+    ("shim_survives_malformed_control_frames", shim_survives_malformed_control_frames),
+    (
+        "corrupt_container_state_does_not_block_other_operations",
+        corrupt_container_state_does_not_block_other_operations,
+    ),
+    ("partially_created_containers_are_cleaned_up", partially_created_containers_are_cleaned_up),
+    ("container_being_created_is_not_cleaned_up", container_being_created_is_not_cleaned_up),
+    ("failed_create_leaves_no_container_or_anonymous_volume", failed_create_leaves_no_container_or_anonymous_volume),
+    ("interrupted_volume_population_is_discarded_and_redone", interrupted_volume_population_is_discarded_and_redone),
+    ("interrupted_removal_is_resumed_with_its_volume_option", interrupted_removal_is_resumed_with_its_volume_option),
+    ("container_stays_usable_when_start_command_is_killed", container_stays_usable_when_start_command_is_killed),
+    ("interrupted_boot_recovery_is_resumed", interrupted_boot_recovery_is_resumed),
+    ("name_reserved_by_killed_rename_can_be_reused", name_reserved_by_killed_rename_can_be_reused),
+    ("exited_auto_remove_container_is_removed_by_next_list", exited_auto_remove_container_is_removed_by_next_list),
+    (
+        "container_state_stays_consistent_when_commands_are_killed_at_random",
+        container_state_stays_consistent_when_commands_are_killed_at_random,
+    ),
+    ("reboot_restarts_containers_according_to_restart_policy", reboot_restarts_containers_according_to_restart_policy),
 ];
 
-fn a_killed_shim_takes_its_container_along(node: &Node) {
+fn container_of_killed_shim_is_killed_and_marked_exited(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.name = Some("victim".to_owned());
     let id = node.run(&config);
@@ -60,44 +69,44 @@ fn a_killed_shim_takes_its_container_along(node: &Node) {
     let listed = node.runtime.list(true).unwrap();
     assert_eq!((listed[0].state.status, listed[0].state.exit_code), (Status::Exited, 137));
     assert!(!init.is_alive());
-    // It can be used again.
+    // The container can be started again.
     node.runtime.start(&id).unwrap();
     assert_eq!(node.state(&id).status, Status::Running);
     node.runtime.remove(&id, &RemoveOptions { force: true, volumes: false }).unwrap();
-    assert!(!is_there(init.pid) || !init.is_alive());
+    assert!(!process_exists(init.pid) || !init.is_alive());
 }
 
-fn nothing_keeps_a_container_from_ending(node: &Node) {
-    let [held, frozen, traced] = [(); 3].map(|()| node.run(&node.config(&["sleep", "1000"])));
+fn container_can_be_stopped_despite_sigstop_freezer_or_ptrace(node: &Node) {
+    let [suspended, frozen, traced] = [(); 3].map(|()| node.run(&node.config(&["sleep", "1000"])));
     let shim = |id: &str| Pid::from_raw(node.state(id).shim.unwrap().pid);
     let now = StopOptions { signal: None, timeout: Some(0) };
 
-    kill(shim(&held), Signal::SIGSTOP).unwrap();
-    node.runtime.stop(&held, &now).unwrap();
-    assert_eq!(node.state(&held).exit_code, 137);
+    kill(shim(&suspended), Signal::SIGSTOP).unwrap();
+    node.runtime.stop(&suspended, &now).unwrap();
+    assert_eq!(node.state(&suspended).exit_code, 137);
 
     let parent = node.runtime.roots().cgroup_parent.clone();
     cgroup::Paths::find(&CgroupPath { parent, name: frozen.clone() }).unwrap().freeze().unwrap();
     node.runtime.stop(&frozen, &now).unwrap();
 
-    // As a debugger does: it hears nothing, whatever is sent.
-    let minder = shim(&traced);
-    ptrace::seize(minder, ptrace::Options::empty()).unwrap();
-    ptrace::interrupt(minder).unwrap();
-    assert!(matches!(waitpid(minder, None).unwrap(), WaitStatus::PtraceEvent(..)));
+    // Stop the shim as a debugger does, so that it handles nothing sent to it.
+    let traced_shim = shim(&traced);
+    ptrace::seize(traced_shim, ptrace::Options::empty()).unwrap();
+    ptrace::interrupt(traced_shim).unwrap();
+    assert!(matches!(waitpid(traced_shim, None).unwrap(), WaitStatus::PtraceEvent(..)));
     node.runtime.stop(&traced, &now).unwrap();
     assert_eq!((node.state(&traced).status, node.state(&traced).exit_code), (Status::Exited, 137));
-    waitpid(minder, None).unwrap();
+    waitpid(traced_shim, None).unwrap();
 }
 
-fn a_shim_that_waits_to_leave_its_networks_is_not_killed(node: &Node) {
+fn stop_does_not_kill_shim_waiting_for_network_lock(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let shim = node.state(&id).shim.unwrap();
     let others = fs::File::open(node.runtime.roots().run_root.join("net/.lock")).unwrap();
     others.lock().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| node.runtime.stop(&id, &StopOptions { signal: None, timeout: Some(0) }).unwrap());
-        // Longer than a program has to end after SIGKILL.
+        // Longer than the time that a container gets to exit after SIGKILL.
         std::thread::sleep(std::time::Duration::from_secs(11));
         let has_lived = shim.is_alive();
         others.unlock().unwrap();
@@ -106,7 +115,7 @@ fn a_shim_that_waits_to_leave_its_networks_is_not_killed(node: &Node) {
     assert_eq!(node.state(&id).shim, None);
 }
 
-fn a_shim_that_is_held_answers_all_the_same(node: &Node) {
+fn requests_to_sigstopped_shim_still_succeed(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let shim = Pid::from_raw(node.state(&id).shim.unwrap().pid);
     let requests: [fn(&Runtime, &str) -> skep_runtime::Result<()>; 4] = [
@@ -122,7 +131,7 @@ fn a_shim_that_is_held_answers_all_the_same(node: &Node) {
     assert_eq!(node.state(&id).status, Status::Exited);
 }
 
-/// A disk of its own for the containers, as long as it lives.
+/// A small dedicated file system for the containers, mounted until dropped.
 struct SmallDisk {
     path: PathBuf,
     rest: fs::File,
@@ -136,7 +145,7 @@ impl SmallDisk {
         Self { rest: fs::File::create(path.join("rest")).unwrap(), path }
     }
 
-    /// Leaves not a byte.
+    /// Fills the disk completely.
     fn fill(&mut self) {
         while self.rest.write_all(&[1; 4096]).is_ok() {}
     }
@@ -148,7 +157,7 @@ impl Drop for SmallDisk {
     }
 }
 
-fn a_full_disk_keeps_no_container_from_ending(node: &Node) {
+fn containers_can_be_stopped_and_removed_on_full_disk(node: &Node) {
     let mut disk = SmallDisk::of_containers(node);
     let mut config = node.shell("trap 'exit 7' TERM; echo ready; while :; do sleep 0.1; done");
     config.restart = RestartPolicy::Always;
@@ -161,7 +170,7 @@ fn a_full_disk_keeps_no_container_from_ending(node: &Node) {
     node.runtime.stop(&stopped, &StopOptions::default()).unwrap();
     let state = node.state(&stopped);
     assert_eq!((state.status, state.exit_code, state.stopped_by_user), (Status::Exited, 7, true));
-    // Of an earlier release: how it ends cannot be put on record.
+    // Simulate a container of an earlier release, which has no reserved space to record its exit.
     fs::remove_file(disk.path.join(&old).join(".state.json.tmp")).unwrap();
     for id in [&removed, &old, &stopped] {
         disk.fill();
@@ -170,7 +179,7 @@ fn a_full_disk_keeps_no_container_from_ending(node: &Node) {
     }
 }
 
-fn an_end_is_seen_on_a_read_only_disk(node: &Node) {
+fn container_exit_is_detected_on_read_only_disk(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let (state, directory) = (node.state(&id), node.runtime.roots().root.join("containers").join(&id));
     let running = fs::read(directory.join("state.json")).unwrap();
@@ -178,10 +187,10 @@ fn an_end_is_seen_on_a_read_only_disk(node: &Node) {
     while state.shim.unwrap().is_alive() {
         std::thread::yield_now();
     }
-    // As if its shim could not write: that has mounts of its own.
+    // Simulate a failed state write by hand, since the shim has its own mount namespace.
     fs::write(directory.join("state.json"), running).unwrap();
-    for more in [MsFlags::empty(), MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY] {
-        mount(Some(&directory), &directory, None::<&str>, MsFlags::MS_BIND | more, None::<&str>).unwrap();
+    for extra_flags in [MsFlags::empty(), MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY] {
+        mount(Some(&directory), &directory, None::<&str>, MsFlags::MS_BIND | extra_flags, None::<&str>).unwrap();
     }
     let (listed, found) = (node.runtime.list(true), node.runtime.record(&id));
     umount2(&directory, MntFlags::MNT_DETACH).unwrap();
@@ -189,20 +198,20 @@ fn an_end_is_seen_on_a_read_only_disk(node: &Node) {
     assert_eq!(node.state(&id).status, Status::Exited);
 }
 
-fn an_exit_code_outlasts_a_read_only_disk(node: &Node) {
+fn container_exit_code_is_preserved_on_read_only_disk(node: &Node) {
     let id = node.run(&node.shell("trap 'exit 7' TERM; echo ready; while :; do sleep 0.1; done"));
     node.until_printed(&id, "ready");
     let (state, directory) = (node.state(&id), node.runtime.roots().root.join("containers").join(&id));
     let running = fs::read(directory.join("state.json")).unwrap();
     let writable = fs::File::open(&directory).unwrap();
-    for more in [MsFlags::empty(), MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY] {
-        mount(Some(&directory), &directory, None::<&str>, MsFlags::MS_BIND | more, None::<&str>).unwrap();
+    for extra_flags in [MsFlags::empty(), MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY] {
+        mount(Some(&directory), &directory, None::<&str>, MsFlags::MS_BIND | extra_flags, None::<&str>).unwrap();
     }
     kill(Pid::from_raw(state.init.unwrap().pid), Signal::SIGTERM).unwrap();
     while state.shim.unwrap().is_alive() {
         std::thread::yield_now();
     }
-    // Its shim has mounts of its own, but for the last time that it writes.
+    // The shim uses its own mount namespace, except for its last write.
     fs::write(format!("/proc/self/fd/{}/state.json", writable.as_raw_fd()), running).unwrap();
     let (listed, found) = (node.runtime.list(true), node.runtime.record(&id));
     umount2(&directory, MntFlags::MNT_DETACH).unwrap();
@@ -210,7 +219,7 @@ fn an_exit_code_outlasts_a_read_only_disk(node: &Node) {
     assert!(!node.runtime.roots().run_root.join("ended").join(&id).exists());
 }
 
-fn a_killed_shim_is_followed_by_another(node: &Node) {
+fn restart_policy_applies_after_shim_is_killed(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.restart = RestartPolicy::OnFailure(1);
     let id = node.run(&config);
@@ -224,13 +233,13 @@ fn a_killed_shim_is_followed_by_another(node: &Node) {
     kill_shim();
     let (_, state) = node.runtime.record(&id).unwrap();
     assert_eq!((state.status, state.restart_count), (Status::Running, 1));
-    // Once was all that the policy allows.
+    // The restart policy allows only one restart.
     kill_shim();
     let (_, state) = node.runtime.record(&id).unwrap();
     assert_eq!((state.status, state.exit_code, state.restart_count), (Status::Exited, 137, 1));
 }
 
-fn whoever_waits_learns_of_a_killed_shim(node: &Node) {
+fn wait_returns_137_when_shim_is_killed(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let shim = node.state(&id).shim.unwrap();
     let (runtime, waited) = (node.runtime.clone(), id.clone());
@@ -239,18 +248,18 @@ fn whoever_waits_learns_of_a_killed_shim(node: &Node) {
     assert_eq!(waiter.join().unwrap().unwrap(), 137);
 }
 
-fn an_attached_client_learns_of_a_killed_shim(node: &Node) {
+fn attached_client_exits_when_shim_is_killed(node: &Node) {
     let plain = node.shell("echo here; exec sleep 1000");
     let transient = ContainerConfig { auto_remove: true, ..plain.clone() };
-    let lasting = ContainerConfig { restart: RestartPolicy::Always, ..plain.clone() };
-    for config in [plain, transient, lasting] {
+    let restarting = ContainerConfig { restart: RestartPolicy::Always, ..plain.clone() };
+    for config in [plain, transient, restarting] {
         let id = node.create(&config);
         let mut command = node.helper("__start", &id, &[]);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0; 4]).unwrap();
         let shim = node.state(&id).shim.unwrap();
         kill(Pid::from_raw(shim.pid), Signal::SIGKILL).unwrap();
-        // In competition with the client, which heals as well.
+        // This races with the client, which also repairs the container.
         node.runtime.list(true).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(137), "{config:?}");
         assert_eq!(node.runtime.record(&id).is_err(), config.auto_remove);
@@ -261,14 +270,14 @@ fn an_attached_client_learns_of_a_killed_shim(node: &Node) {
     }
 }
 
-fn a_client_that_is_cut_off_is_told(node: &Node) {
+fn slow_attached_client_is_disconnected_with_an_error(node: &Node) {
     let script = "until [ -e /go ]; do echo here; sleep 0.1; done; yes | head -c 8000000; touch /done; sleep 1000";
     let mut config = node.shell(script);
     config.log.driver = "none".to_owned();
     let id = node.run(&config);
     let mut command = node.helper("__attach", &id, &[]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // It is connected; from now on nothing is read from it for a while.
+    // The client is connected; its output is now left unread for a while.
     child.stdout.as_mut().unwrap().read_exact(&mut [0; 4]).unwrap();
     while !node.exec(&id, &["touch", "/go"]).status.success() {}
     while !node.exec(&id, &["test", "-e", "/done"]).status.success() {}
@@ -281,18 +290,18 @@ fn a_client_that_is_cut_off_is_told(node: &Node) {
     assert_eq!(node.state(&id).status, Status::Running);
 }
 
-fn who_talks_nonsense_to_a_shim_does_it_no_harm(node: &Node) {
+fn shim_survives_malformed_control_frames(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let shim = node.state(&id).shim;
     let directory = fs::File::open(node.runtime.roots().run_root.join("containers").join(&id)).unwrap();
-    // Its whole path is longer than an address can be.
+    // The socket's full path is too long for a socket address.
     let socket = format!("/proc/self/fd/{}/shim.sock", directory.as_raw_fd());
     let frame = |kind: u8, payload: &[u8]| {
         let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
         [&[kind][..], &length, payload].concat()
     };
     let attach = frame(b'R', br#"{"attach":{"stdin":true,"stdout":true,"stderr":true}}"#);
-    for words in [
+    for garbage in [
         b"GET / HTTP/1.1\r\n\r\n".to_vec(),
         b"R\xff\xff\xff\xff".to_vec(),
         b"R\0".to_vec(),
@@ -302,37 +311,37 @@ fn who_talks_nonsense_to_a_shim_does_it_no_harm(node: &Node) {
         [&attach[..], &frame(b'w', b"odd"), b"w\xff\xff\xff\xff"].concat(),
         [attach, frame(b'R', b"null")].concat(),
     ] {
-        UnixStream::connect(&socket).unwrap().write_all(&words).unwrap();
-        // It answers others all the same.
+        UnixStream::connect(&socket).unwrap().write_all(&garbage).unwrap();
+        // The shim still responds to other clients.
         node.runtime.pause(&id).unwrap();
         node.runtime.unpause(&id).unwrap();
     }
     assert_eq!((node.state(&id).status, node.state(&id).shim), (Status::Running, shim));
 }
 
-fn a_damaged_container_is_in_nobodys_way(node: &Node) {
+fn corrupt_container_state_does_not_block_other_operations(node: &Node) {
     let containers = node.runtime.roots().root.join("containers");
     let config = node.config(&["sleep", "1000"]);
-    let sound = node.run(&config);
+    let intact = node.run(&config);
     let force = RemoveOptions { force: true, volumes: false };
-    // What a power cut leaves.
-    let [stopped, lasting] = [RestartPolicy::No, RestartPolicy::Always].map(|restart| {
+    // An empty state file, as a power cut leaves it.
+    let [stopped, restarting] = [RestartPolicy::No, RestartPolicy::Always].map(|restart| {
         let id = node.create(&ContainerConfig { restart, ..config.clone() });
         fs::write(containers.join(&id).join("state.json"), "").unwrap();
         id
     });
     assert_eq!(node.runtime.list(true).unwrap().len(), 3);
     assert_eq!((node.state(&stopped).status, node.state(&stopped).exit_code), (Status::Exited, 255));
-    assert_eq!(node.state(&lasting).status, Status::Running);
-    // And a container that runs: its shim knows better.
-    let init = node.state(&sound).init.unwrap();
-    fs::write(containers.join(&sound).join("state.json"), "{").unwrap();
-    assert!(node.runtime.list(false).unwrap().iter().any(|summary| summary.id == sound));
+    assert_eq!(node.state(&restarting).status, Status::Running);
+    // For a running container, the shim still knows the real state.
+    let init = node.state(&intact).init.unwrap();
+    fs::write(containers.join(&intact).join("state.json"), "{").unwrap();
+    assert!(node.runtime.list(false).unwrap().iter().any(|summary| summary.id == intact));
     assert!(init.is_alive());
-    node.runtime.remove(&sound, &force).unwrap();
+    node.runtime.remove(&intact, &force).unwrap();
     assert!(!init.is_alive());
-    // Nobody knows what these are.
-    for id in [&stopped, &lasting] {
+    // With an empty `config.json`, nothing is known about these containers.
+    for id in [&stopped, &restarting] {
         let init = node.state(id).init;
         fs::write(containers.join(id).join("config.json"), "").unwrap();
         assert!(node.runtime.remove(id, &RemoveOptions::default()).is_err());
@@ -343,7 +352,7 @@ fn a_damaged_container_is_in_nobodys_way(node: &Node) {
     assert!(node.runtime.list(true).unwrap().is_empty());
 }
 
-fn half_made_containers_are_swept(node: &Node) {
+fn partially_created_containers_are_cleaned_up(node: &Node) {
     let id = "ab".repeat(32);
     let containers = node.runtime.roots().root.join("containers");
     fs::create_dir_all(containers.join(&id).join("upper")).unwrap();
@@ -353,28 +362,28 @@ fn half_made_containers_are_swept(node: &Node) {
     assert!(!containers.join(&id).exists());
     let mut config = node.config(&["true"]);
     config.name = Some("half".to_owned());
-    let whole = node.create(&config);
-    // A removal that was cut off after its first step.
-    let directory = containers.join(&whole);
+    let complete = node.create(&config);
+    // A removal that was interrupted after its first step.
+    let directory = containers.join(&complete);
     fs::rename(directory.join("config.json"), directory.join("removing.json")).unwrap();
     assert!(node.runtime.list(true).unwrap().is_empty());
     assert!(!directory.exists());
-    // Who asks for the name does not have to list first.
+    // Creating a container with the same name works without a prior `list`.
     let directory = containers.join(node.create(&config));
     fs::remove_file(directory.join("config.json")).unwrap();
     node.create(&config);
     assert!(!directory.exists());
 }
 
-fn a_container_being_made_is_not_swept(node: &Node) {
-    // Between two steps: there is no lock yet.
+fn container_being_created_is_not_cleaned_up(node: &Node) {
+    // A create that has made the directory but not yet taken the lock.
     let directory = node.runtime.roots().root.join("containers").join("ab".repeat(32));
     fs::create_dir(&directory).unwrap();
     node.runtime.repair_crashed_state().unwrap();
     assert!(directory.exists());
-    // Made long ago: nobody goes on with it.
-    let past = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
-    fs::File::open(&directory).unwrap().set_modified(past).unwrap();
+    // A directory created long ago is considered abandoned.
+    let hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
+    fs::File::open(&directory).unwrap().set_modified(hour_ago).unwrap();
     node.runtime.repair_crashed_state().unwrap();
     assert!(!directory.exists());
     let done = AtomicBool::new(false);
@@ -385,7 +394,8 @@ fn a_container_being_made_is_not_swept(node: &Node) {
             }
         });
         for _ in 0..50 {
-            let created = node.runtime.create(&node.config(&["true"])).and_then(|made| node.runtime.record(&made.id));
+            let created =
+                node.runtime.create(&node.config(&["true"])).and_then(|container| node.runtime.record(&container.id));
             done.store(created.is_err(), Ordering::Relaxed);
             created.unwrap();
         }
@@ -393,7 +403,7 @@ fn a_container_being_made_is_not_swept(node: &Node) {
     });
 }
 
-fn a_creation_that_fails_leaves_nothing(node: &Node) {
+fn failed_create_leaves_no_container_or_anonymous_volume(node: &Node) {
     let mut config = node.config(&["true"]);
     let missing = bind(Path::new("/no/such/directory"), "/x", false);
     config.mounts = vec![volume("", "/data"), volume("kept", "/scratch"), missing];
@@ -403,10 +413,10 @@ fn a_creation_that_fails_leaves_nothing(node: &Node) {
     assert!(node.runtime.list(true).unwrap().is_empty());
 }
 
-fn a_volume_is_filled_or_empty(node: &Node) {
+fn interrupted_volume_population_is_discarded_and_redone(node: &Node) {
     let data =
         node.runtime.volumes().create(Some("honey"), &Default::default(), &Default::default()).unwrap().mountpoint;
-    // What a kill leaves while the volume is being filled.
+    // The leftovers of a kill while the volume was being populated.
     let staged = data.with_file_name("_data.new");
     fs::create_dir(&staged).unwrap();
     fs::write(staged.join("other"), "").unwrap();
@@ -418,39 +428,39 @@ fn a_volume_is_filled_or_empty(node: &Node) {
     assert!(!data.join("other").exists());
 }
 
-fn a_removal_that_was_cut_off_is_carried_on_as_meant(node: &Node) {
+fn interrupted_removal_is_resumed_with_its_volume_option(node: &Node) {
     let containers = node.runtime.roots().root.join("containers");
-    for (left, volumes) in [("removing.json", 1), ("removing-volumes.json", 0)] {
+    for (marker, volumes) in [("removing.json", 1), ("removing-volumes.json", 0)] {
         let mut config = node.config(&["true"]);
         config.mounts = vec![volume("", "/scratch")];
         let directory = containers.join(node.create(&config));
-        fs::rename(directory.join("config.json"), directory.join(left)).unwrap();
+        fs::rename(directory.join("config.json"), directory.join(marker)).unwrap();
         node.runtime.repair_crashed_state().unwrap();
         assert!(!directory.exists());
-        assert_eq!(node.runtime.volumes().list().unwrap().len(), volumes, "{left}");
+        assert_eq!(node.runtime.volumes().list().unwrap().len(), volumes, "{marker}");
         node.runtime.volumes().prune(|_| true).unwrap();
     }
 }
 
-fn what_a_killed_rename_left_is_free(node: &Node) {
-    let named = |name: &str| ContainerConfig { name: Some(name.to_owned()), ..node.config(&["true"]) };
-    let id = node.create(&named("old"));
+fn name_reserved_by_killed_rename_can_be_reused(node: &Node) {
+    let with_name = |name: &str| ContainerConfig { name: Some(name.to_owned()), ..node.config(&["true"]) };
+    let id = node.create(&with_name("old"));
     let names = node.runtime.roots().root.join("containers/names");
     std::os::unix::fs::symlink(&id, names.join("new")).unwrap();
     assert!(node.runtime.record("new").is_err());
     assert_eq!(node.runtime.record("old").unwrap().0.id, id);
-    let other = node.create(&named("new"));
+    let other = node.create(&with_name("new"));
     assert_eq!(node.runtime.record("new").unwrap().0.id, other);
     assert!(node.runtime.rename(&id, "new").is_err());
-    // The same rename again, and one that was killed later.
+    // Retry the same rename, then simulate one that was killed at a later step.
     std::os::unix::fs::symlink(&id, names.join("newer")).unwrap();
     node.runtime.rename(&id, "newer").unwrap();
     std::os::unix::fs::symlink(&id, names.join("old")).unwrap();
-    node.create(&named("old"));
+    node.create(&with_name("old"));
     assert_eq!(node.runtime.record("newer").unwrap().0.id, id);
 }
 
-fn what_is_to_be_removed_is_removed_by_the_next(node: &Node) {
+fn exited_auto_remove_container_is_removed_by_next_list(node: &Node) {
     let id = node.run(&node.config(&["true"]));
     node.runtime.wait(&id).unwrap();
     node.until(&id, |state| state.shim.is_none());
@@ -461,10 +471,10 @@ fn what_is_to_be_removed_is_removed_by_the_next(node: &Node) {
     assert!(node.runtime.list(true).unwrap().is_empty());
 }
 
-fn a_killed_starter_leaves_nothing(node: &Node) {
+fn container_stays_usable_when_start_command_is_killed(node: &Node) {
     let id = node.create(&node.config(&["sleep", "1000"]));
     let mut child = node.helper("__start", &id, &[]).spawn().unwrap();
-    // Anywhere between its first and its last instruction.
+    // Kill the command at a random point in its run.
     std::thread::sleep(std::time::Duration::from_millis(u64::from(rand::random::<u8>())));
     child.kill().unwrap();
     child.wait().unwrap();
@@ -476,7 +486,7 @@ fn a_killed_starter_leaves_nothing(node: &Node) {
     node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }).unwrap();
 }
 
-fn a_recovery_that_was_cut_off_is_carried_on(node: &Node) {
+fn interrupted_boot_recovery_is_resumed(node: &Node) {
     let config = ContainerConfig { restart: RestartPolicy::OnFailure(0), ..node.config(&["sleep", "1000"]) };
     let [healed, stopped] = [(); 2].map(|()| {
         let id = node.run(&config);
@@ -487,7 +497,7 @@ fn a_recovery_that_was_cut_off_is_carried_on(node: &Node) {
     let mut value: serde_json::Value = serde_json::from_str(&fs::read_to_string(&state).unwrap()).unwrap();
     let boot = std::mem::replace(&mut value["boot_id"], "another".into());
     fs::write(&state, value.to_string()).unwrap();
-    // What is on disk: one that was healed only, and one that was started, and stopped by the user since.
+    // The recovery list has one container that was only repaired, and one that was started and then stopped by the user.
     let run_root = &node.runtime.roots().run_root;
     fs::write(run_root.join("recover.json"), serde_json::json!([boot, [healed, stopped]]).to_string()).unwrap();
     fs::remove_file(run_root.join("boot_id")).unwrap();
@@ -497,14 +507,14 @@ fn a_recovery_that_was_cut_off_is_carried_on(node: &Node) {
     assert!(!run_root.join("recover.json").exists() && run_root.join("boot_id").exists());
 }
 
-fn commands_may_be_killed_anywhere(node: &Node) {
-    let named = |name: &str| {
+fn container_state_stays_consistent_when_commands_are_killed_at_random(node: &Node) {
+    let with_name = |name: &str| {
         let mut config = ContainerConfig { name: Some(name.to_owned()), ..node.config(&["sleep", "1000"]) };
         config.mounts = vec![volume("", "/scratch")];
         config
     };
     for _ in 0..8 {
-        let id = node.run(&named("first"));
+        let id = node.run(&with_name("first"));
         let kill_at_random = |verb: &str, rest: &[&str]| {
             let mut child = node.helper(verb, &id, rest).stderr(Stdio::null()).spawn().unwrap();
             std::thread::sleep(std::time::Duration::from_millis(u64::from(rand::random::<u8>() / 8)));
@@ -516,14 +526,14 @@ fn commands_may_be_killed_anywhere(node: &Node) {
         let name = node.runtime.record(&id).unwrap().0.name;
         let other = if name == "first" { "second" } else { "first" };
         assert_eq!(node.runtime.record(&name).unwrap().0.id, id);
-        let another = node.create(&named(other));
+        let another = node.create(&with_name(other));
         node.runtime.remove(&another, &RemoveOptions { force: false, volumes: true }).unwrap();
         kill_at_random("__stop", &[]);
-        // The shim carries on what it was told.
+        // The shim completes a request that it has already received.
         assert!(matches!(node.state(&id).status, Status::Running | Status::Exited));
         kill_at_random("__remove", &[]);
         node.runtime.list(true).unwrap();
-        // Whatever became of the container, its volume was to stay.
+        // The volume must remain, whatever happened to the container.
         assert_eq!(node.runtime.volumes().list().unwrap().len(), 1);
         match node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }) {
             Ok(()) => {}
@@ -534,18 +544,18 @@ fn commands_may_be_killed_anywhere(node: &Node) {
     }
 }
 
-fn a_reboot_starts_what_is_to_run(node: &Node) {
+fn reboot_restarts_containers_according_to_restart_policy(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     let plain = node.run(&config);
     let mut of_task = config.clone();
     of_task.labels.insert(skep_runtime::config::TASK_LABEL.to_owned(), "t".to_owned());
     let task = node.run(&of_task);
     config.restart = RestartPolicy::Always;
-    let wanted = node.run(&config);
-    // Ids are in no order: one of them is looked at before whom it joins.
-    config.network = NetworkMode::Container(wanted.clone());
-    let guests = [(); 4].map(|()| node.run(&config));
-    let all: Vec<&String> = [&plain, &task, &wanted].into_iter().chain(&guests).collect();
+    let owner = node.run(&config);
+    // IDs are random, so some dependent is likely scanned before the container whose network it joins.
+    config.network = NetworkMode::Container(owner.clone());
+    let dependents = [(); 4].map(|()| node.run(&config));
+    let all: Vec<&String> = [&plain, &task, &owner].into_iter().chain(&dependents).collect();
     let shims: Vec<_> = all.iter().map(|id| node.state(id).shim.unwrap()).collect();
     let inits: Vec<_> = all.iter().map(|id| node.state(id).init.unwrap()).collect();
     for process in shims.iter().chain(&inits) {
@@ -556,7 +566,7 @@ fn a_reboot_starts_what_is_to_run(node: &Node) {
             std::thread::yield_now();
         }
     }
-    // As after a boot: another boot id in the state, and the marker gone.
+    // Simulate a reboot: a different boot ID in the state, and no marker file.
     for id in &all {
         let path = node.runtime.roots().root.join("containers").join(id).join("state.json");
         let text = fs::read_to_string(&path).unwrap();
@@ -566,7 +576,7 @@ fn a_reboot_starts_what_is_to_run(node: &Node) {
     }
     fs::remove_file(node.runtime.roots().run_root.join("boot_id")).unwrap();
     let runtime = Runtime::open(roots(node.directory.path())).unwrap();
-    for id in guests.iter().chain([&wanted]) {
+    for id in dependents.iter().chain([&owner]) {
         assert_eq!(runtime.record(id).unwrap().1.status, Status::Running);
     }
     assert_eq!(runtime.record(&task).unwrap().1.error, skep_common::error::MACHINE_WENT_DOWN);

@@ -50,7 +50,7 @@ pub(crate) fn bind(source: &Path, target: &str, create_source: bool) -> MountSpe
     MountSpec { kind, target: target.to_owned(), read_only: false }
 }
 
-/// A network namespace for this process: nothing here touches the machine's own network.
+/// Moves this process to a new network namespace, so that tests do not touch the host's network.
 pub(crate) fn isolate() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
     assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
@@ -92,12 +92,12 @@ impl Node {
         self.runtime.record(id).unwrap().1
     }
 
-    /// Waits until the state is as wanted; the state is read again with every look.
-    pub(crate) fn until(&self, id: &str, wanted: impl Fn(&ContainerState) -> bool) -> ContainerState {
+    /// Polls the container's state until `condition` holds.
+    pub(crate) fn until(&self, id: &str, condition: impl Fn(&ContainerState) -> bool) -> ContainerState {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let state = self.state(id);
-            if wanted(&state) {
+            if condition(&state) {
                 return state;
             }
             assert!(Instant::now() < deadline, "never got there: {state:?}");
@@ -120,7 +120,7 @@ impl Node {
         }
     }
 
-    /// This program as a helper: `__start` or `__execute`.
+    /// A command that runs this binary as a helper: `__start` or `__execute`.
     pub(crate) fn helper(&self, verb: &str, id: &str, rest: &[&str]) -> Command {
         let mut command = Command::new("/proc/self/exe");
         command.arg(verb).arg(self.directory.path()).arg(id).args(rest);
@@ -132,22 +132,22 @@ impl Node {
         self.helper("__execute", id, &rest).stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Nothing of the kernel's may be left once all containers are removed.
+    /// Removes all containers and checks that no kernel resources remain.
     pub(crate) fn finish(&self) {
         for summary in self.runtime.list(true).unwrap() {
             self.runtime.remove(&summary.id, &RemoveOptions { force: true, volumes: true }).unwrap();
         }
         self.runtime.repair_crashed_state().unwrap();
-        let left: Vec<PathBuf> = fs::read_dir(self.runtime.roots().run_root.join("containers"))
+        let leftovers: Vec<PathBuf> = fs::read_dir(self.runtime.roots().run_root.join("containers"))
             .unwrap()
             .map(|e| e.unwrap().path())
             .collect();
-        assert!(left.is_empty(), "left in the run root: {left:?}");
+        assert!(leftovers.is_empty(), "left in the run root: {leftovers:?}");
         let name = self.directory.path().file_name().unwrap().to_str().unwrap().to_owned();
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let mounts: Vec<&str> = mounts.lines().filter(|line| line.contains(&name) && !line.contains("netns")).collect();
         assert!(mounts.is_empty(), "left mounted: {mounts:?}");
-        // A shim says how its container ended, then goes.
+        // A shim exits only after it has reported its container's exit.
         let deadline = Instant::now() + Duration::from_secs(30);
         while let Some(process) = processes_of(&name).first() {
             assert!(Instant::now() < deadline, "left running: {process}");
@@ -156,8 +156,8 @@ impl Node {
         for controller in fs::read_dir("/sys/fs/cgroup").unwrap() {
             let cgroup = controller.unwrap().path().join(format!("skep-life-{name}"));
             let inside = fs::read_dir(&cgroup).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
-            let left = inside.filter(|entry| entry.file_name() != "shims").count();
-            assert_eq!(left, 0, "left in {}", cgroup.display());
+            let leftovers = inside.filter(|entry| entry.file_name() != "shims").count();
+            assert_eq!(leftovers, 0, "left in {}", cgroup.display());
         }
     }
 }
@@ -176,7 +176,7 @@ impl Drop for Node {
     }
 }
 
-/// Command lines that name a directory, but for this process itself.
+/// The command lines of other processes that mention a directory.
 pub(crate) fn processes_of(name: &str) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
@@ -190,7 +190,7 @@ pub(crate) fn processes_of(name: &str) -> Vec<String> {
     found
 }
 
-pub(crate) fn is_there(pid: i32) -> bool {
+pub(crate) fn process_exists(pid: i32) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 

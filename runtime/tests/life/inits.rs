@@ -9,11 +9,17 @@ use skep_runtime::config::ContainerConfig;
 use crate::fixture::{Case, Node};
 
 pub(crate) const ALL: &[Case] = &[
-    ("an_init_reaps_what_its_program_leaves_behind", an_init_reaps_what_its_program_leaves_behind),
-    ("an_init_hands_signals_on_and_ends_as_its_program", an_init_hands_signals_on_and_ends_as_its_program),
-    ("a_program_below_an_init_has_the_terminal", a_program_below_an_init_has_the_terminal),
-    ("nothing_leads_out_of_a_container_by_way_of_its_init", nothing_leads_out_of_a_container_by_way_of_its_init),
-    ("there_is_no_init_among_the_hosts_processes", there_is_no_init_among_the_hosts_processes),
+    ("container_init_reaps_orphaned_processes", container_init_reaps_orphaned_processes),
+    ("container_init_forwards_signals_and_exit_code", container_init_forwards_signals_and_exit_code),
+    (
+        "command_under_init_is_terminal_foreground_process_group",
+        command_under_init_is_terminal_foreground_process_group,
+    ),
+    (
+        "container_init_leaks_no_fds_and_its_binary_is_not_writable",
+        container_init_leaks_no_fds_and_its_binary_is_not_writable,
+    ),
+    ("init_option_is_ignored_in_host_pid_namespace", init_option_is_ignored_in_host_pid_namespace),
 ];
 
 fn with_init(config: ContainerConfig) -> ContainerConfig {
@@ -28,8 +34,8 @@ fn commands(node: &Node, id: &str) -> Vec<String> {
     node.runtime.top(id).unwrap().into_iter().map(|row| row.command).collect()
 }
 
-fn an_init_reaps_what_its_program_leaves_behind(node: &Node) {
-    // Two orphans, whose end nobody but the first process can ask for. A shell would, so they outlast it.
+fn container_init_reaps_orphaned_processes(node: &Node) {
+    // Two orphans that only PID 1 can reap. A shell would reap them, so they must outlive it.
     let script = "w() { until [ -e /end ]; do sleep 0.1; done; }; (w & w &); exec sleep 1000";
     let config = node.shell(script);
     let zombies = |id: &str| output(node, id, "grep -l 'State:.Z' /proc/[0-9]*/status | wc -l").trim().to_owned();
@@ -46,9 +52,9 @@ fn an_init_reaps_what_its_program_leaves_behind(node: &Node) {
         }
         output(node, id, "touch /end");
     };
-    let without = node.run(&config);
-    end(&without);
-    until(&without, "2");
+    let without_init = node.run(&config);
+    end(&without_init);
+    until(&without_init, "2");
     let id = node.run(&with_init(config));
     end(&id);
     let first = format!("/sbin/docker-init -- sh -c {script}");
@@ -63,7 +69,7 @@ fn an_init_reaps_what_its_program_leaves_behind(node: &Node) {
     );
 }
 
-fn an_init_hands_signals_on_and_ends_as_its_program(node: &Node) {
+fn container_init_forwards_signals_and_exit_code(node: &Node) {
     let ended = |id: &str| node.runtime.wait(id).unwrap();
     for (script, code) in [("exit 7", 7), ("kill -9 $$", 137), ("kill -15 $$", 143)] {
         assert_eq!(ended(&node.run(&with_init(node.shell(script)))), code, "{script}");
@@ -76,7 +82,7 @@ fn an_init_hands_signals_on_and_ends_as_its_program(node: &Node) {
         node.until_printed(&id, text);
     }
     assert_eq!(ended(&id), 3);
-    // What nobody handles ends the program, although the first process of a container would not hear of it.
+    // An unhandled signal kills the program, whereas PID 1 of a container would ignore it.
     for (signal, code) in [("TERM", 143), ("40", 168)] {
         let id = node.run(&with_init(node.config(&["sleep", "1000"])));
         node.runtime.kill(&id, signal).unwrap();
@@ -89,14 +95,14 @@ fn an_init_hands_signals_on_and_ends_as_its_program(node: &Node) {
             (text.split_once("exec: ").unwrap().1.to_owned(), error.exit_code())
         };
         let config = node.config(&[program]);
-        let said = error(&with_init(config.clone()));
-        assert_eq!(said, error(&config));
-        assert_eq!(said.1, code);
+        let failure = error(&with_init(config.clone()));
+        assert_eq!(failure, error(&config));
+        assert_eq!(failure.1, code);
     }
 }
 
-fn a_program_below_an_init_has_the_terminal(node: &Node) {
-    // Fields 5 and 8 of stat(5): the process' group, and the one in the foreground.
+fn command_under_init_is_terminal_foreground_process_group(node: &Node) {
+    // Fields 5 and 8 of stat(5): the process group and the terminal's foreground group.
     let script = "cut -d' ' -f5,8 /proc/$$/stat; tty; exit 2";
     let mut config = with_init(node.shell(script));
     (config.tty, config.stdin_open) = (true, true);
@@ -109,13 +115,13 @@ fn a_program_below_an_init_has_the_terminal(node: &Node) {
     assert_eq!((group, lines[1]), (foreground, "/dev/pts/0"), "{text}");
 }
 
-fn nothing_leads_out_of_a_container_by_way_of_its_init(node: &Node) {
+fn container_init_leaks_no_fds_and_its_binary_is_not_writable(node: &Node) {
     let mut config = with_init(node.config(&["sleep", "1000"]));
     config.cap_add = vec!["SYS_ADMIN".to_owned()];
     config.security_opt = vec!["seccomp=unconfined".to_owned()];
     let id = node.run(&config);
     let program = std::fs::metadata("/proc/self/exe").unwrap();
-    // Whoever may mount neither writes to this very program nor makes it writable.
+    // Even a process that may mount can neither write to the init binary nor make it writable.
     let script = "ls /proc/1/fd | wc -l; ls /proc/$(pidof sleep)/fd | wc -l; touch /file; \
         (: >> /proc/1/exe) 2>/dev/null || echo closed; chmod 777 /proc/1/exe 2>/dev/null || echo kept; \
         mount -o remount,bind,rw /proc/1/exe 2>/dev/null || echo read-only; \
@@ -128,7 +134,7 @@ fn nothing_leads_out_of_a_container_by_way_of_its_init(node: &Node) {
     let after = std::fs::metadata("/proc/self/exe").unwrap();
     assert_eq!((after.len(), after.permissions()), (program.len(), program.permissions()));
 
-    // As another user, on a root file system without a place for it.
+    // Run as another user, on a read-only root file system to which no init can be added.
     let mut config = with_init(node.shell("id -u; cut -d' ' -f4 /proc/$$/stat; ls -l /proc/1/exe >/dev/null"));
     (config.user, config.read_only) = (Some("1000".to_owned()), true);
     config.cap_drop = vec!["ALL".to_owned()];
@@ -138,7 +144,7 @@ fn nothing_leads_out_of_a_container_by_way_of_its_init(node: &Node) {
     assert_eq!(node.log(&id, LogStream::Stdout), "1000\n1\n");
 }
 
-fn there_is_no_init_among_the_hosts_processes(node: &Node) {
+fn init_option_is_ignored_in_host_pid_namespace(node: &Node) {
     let mut config = with_init(node.config(&["sleep", "1000"]));
     config.pid_mode = "host".to_owned();
     let id = node.run(&config);

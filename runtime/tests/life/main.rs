@@ -46,7 +46,7 @@ fn main() {
     std::process::exit(i32::from(failed > 0));
 }
 
-/// What has to be a process of its own: `start -a`, `attach`, `exec`, and what is to be killed.
+/// Commands that need their own process: `start -a`, `attach`, `exec`, and those that tests kill.
 fn helper(arguments: &[String]) -> Option<i32> {
     let [verb, root, id, rest @ ..] = arguments else { return None };
     let node = || Runtime::open(fixture::roots(root.as_ref())).unwrap();

@@ -11,24 +11,24 @@ use skep_runtime::{LogStream, RemoveOptions};
 use crate::fixture::{Case, Node};
 
 pub(crate) const ALL: &[Case] = &[
-    ("a_published_port_answers", a_published_port_answers),
-    ("a_shared_network_comes_with_its_names", a_shared_network_comes_with_its_names),
-    ("a_namespace_of_another_is_not_joined_by_number", a_namespace_of_another_is_not_joined_by_number),
-    ("shared_memory_goes_with_the_ipc_namespace", shared_memory_goes_with_the_ipc_namespace),
-    ("containers_of_a_network_find_each_other", containers_of_a_network_find_each_other),
-    ("who_is_on_no_network_asks_nobody_for_names", who_is_on_no_network_asks_nobody_for_names),
-    ("the_host_has_its_name_in_its_own_network_too", the_host_has_its_name_in_its_own_network_too),
+    ("published_port_reaches_container_on_default_bridge", published_port_reaches_container_on_default_bridge),
+    ("container_network_mode_shares_hostname_and_hosts_file", container_network_mode_shares_hostname_and_hosts_file),
+    ("restart_does_not_join_shared_namespace_by_stale_pid", restart_does_not_join_shared_namespace_by_stale_pid),
+    ("dev_shm_is_shared_along_with_ipc_namespace", dev_shm_is_shared_along_with_ipc_namespace),
+    ("containers_on_same_network_resolve_each_other", containers_on_same_network_resolve_each_other),
+    ("container_without_networks_forwards_no_dns_queries", container_without_networks_forwards_no_dns_queries),
+    ("host_gateway_is_loopback_in_host_network_mode", host_gateway_is_loopback_in_host_network_mode),
 ];
 
-fn a_published_port_answers(node: &Node) {
+fn published_port_reaches_container_on_default_bridge(node: &Node) {
     let mut config = node.config(&["nc", "-l", "-p", "80", "-e", "echo", "hello"]);
     config.network = NetworkMode::Endpoints;
     config.ports =
         vec![PortMapping { host_ip: None, host_port: Some(18080), container_port: 80, protocol: PortProtocol::Tcp }];
     let id = node.run(&config);
-    let leg = node.runtime.details(&id).unwrap().sandbox.unwrap().endpoints.remove(0);
-    assert_eq!(leg.network_name, "bridge");
-    let address = leg.address.addr().to_string();
+    let endpoint = node.runtime.details(&id).unwrap().sandbox.unwrap().endpoints.remove(0);
+    assert_eq!(endpoint.network_name, "bridge");
+    let address = endpoint.address.addr().to_string();
     assert!(address.starts_with("172."), "{address}");
     let hosts = String::from_utf8(node.exec(&id, &["cat", "/etc/hosts"]).stdout).unwrap();
     assert!(hosts.contains(&address), "{hosts}");
@@ -49,7 +49,7 @@ fn a_published_port_answers(node: &Node) {
     node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }).unwrap();
 }
 
-fn a_shared_network_comes_with_its_names(node: &Node) {
+fn container_network_mode_shares_hostname_and_hosts_file(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.network = NetworkMode::Endpoints;
     config.hostname = Some("hive".to_owned());
@@ -57,18 +57,18 @@ fn a_shared_network_comes_with_its_names(node: &Node) {
     let owner = node.run(&config);
     let mut config = node.config(&["sleep", "1000"]);
     config.network = NetworkMode::Container(owner.clone());
-    let guest = node.run(&config);
-    config.network = NetworkMode::Container(guest.clone());
-    let guests_guest = node.run(&config);
-    for id in [&guest, &guests_guest] {
-        for question in ["hostname", "cat /etc/hosts /etc/resolv.conf /etc/hostname", "ip address"] {
-            let answer = |id: &str| node.exec(id, &["sh", "-c", question]).stdout;
-            assert_eq!(answer(id), answer(&owner), "{question}");
+    let joiner = node.run(&config);
+    config.network = NetworkMode::Container(joiner.clone());
+    let indirect_joiner = node.run(&config);
+    for id in [&joiner, &indirect_joiner] {
+        for script in ["hostname", "cat /etc/hosts /etc/resolv.conf /etc/hostname", "ip address"] {
+            let output = |id: &str| node.exec(id, &["sh", "-c", script]).stdout;
+            assert_eq!(output(id), output(&owner), "{script}");
         }
     }
 }
 
-fn a_namespace_of_another_is_not_joined_by_number(node: &Node) {
+fn restart_does_not_join_shared_namespace_by_stale_pid(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.ipc_mode = "shareable".to_owned();
     let owner = node.run(&config);
@@ -77,39 +77,39 @@ fn a_namespace_of_another_is_not_joined_by_number(node: &Node) {
     config.ipc_mode = format!("container:{owner}");
     config.network = NetworkMode::Container(owner.clone());
     let id = node.run(&config);
-    // The number in its launch.json is another process' by now: this one's.
+    // Simulate PID reuse: the PID in `launch.json` now belongs to the test process.
     let path = node.runtime.roots().run_root.join("containers").join(&id).join("launch.json");
     let text = std::fs::read_to_string(&path).unwrap();
     let mut launch: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert!(launch["container"]["namespaces"]["network"].to_string().contains("netns"), "{launch}");
     let init = node.state(&owner).init.unwrap().pid;
-    let own = std::process::id();
-    launch["joined"][0]["pid"] = own.into();
-    let text = launch.to_string().replace(&format!("/proc/{init}/ns"), &format!("/proc/{own}/ns"));
+    let test_pid = std::process::id();
+    launch["joined"][0]["pid"] = test_pid.into();
+    let text = launch.to_string().replace(&format!("/proc/{init}/ns"), &format!("/proc/{test_pid}/ns"));
     std::fs::write(&path, text).unwrap();
     node.exec(&id, &["touch", "/go"]);
     let state = node.until(&id, |state| state.status == Status::Exited);
     assert!(state.error.contains("cannot join a namespace of a non running container"), "{}", state.error);
 }
 
-fn shared_memory_goes_with_the_ipc_namespace(node: &Node) {
+fn dev_shm_is_shared_along_with_ipc_namespace(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     let mut run = |mode: &str| {
         config.ipc_mode = mode.to_owned();
         node.create(&config)
     };
-    let [open, closed, without] = ["shareable", "", "none"].map(&mut run);
-    [&open, &closed, &without].iter().for_each(|id| drop(node.runtime.start(id).unwrap()));
-    let guest = run(&format!("container:{open}"));
-    node.runtime.start(&guest).unwrap();
-    node.exec(&guest, &["sh", "-c", "echo hello > /dev/shm/note"]);
+    let [open, closed, without_shm] = ["shareable", "", "none"].map(&mut run);
+    [&open, &closed, &without_shm].iter().for_each(|id| drop(node.runtime.start(id).unwrap()));
+    let joiner = run(&format!("container:{open}"));
+    node.runtime.start(&joiner).unwrap();
+    node.exec(&joiner, &["sh", "-c", "echo hello > /dev/shm/note"]);
     assert_eq!(node.exec(&open, &["cat", "/dev/shm/note"]).stdout, b"hello\n");
-    assert!(!node.exec(&without, &["test", "-e", "/dev/shm"]).status.success());
+    assert!(!node.exec(&without_shm, &["test", "-e", "/dev/shm"]).status.success());
     let refused = node.runtime.start(&run(&format!("container:{closed}"))).unwrap_err().to_string();
     assert!(refused.contains("non-shareable IPC"), "{refused}");
 }
 
-fn containers_of_a_network_find_each_other(node: &Node) {
+fn containers_on_same_network_resolve_each_other(node: &Node) {
     let spec = NetworkSpec { name: "meadow".to_owned(), ..NetworkSpec::default() };
     node.runtime.net().networks().create(&spec).unwrap();
     let mut config = node.config(&["sleep", "1000"]);
@@ -121,10 +121,10 @@ fn containers_of_a_network_find_each_other(node: &Node) {
     config.name = Some("bee".to_owned());
     config.endpoints[0].aliases.clear();
     let bee = node.run(&config);
-    // The shim of the second one does not keep the first one's namespace.
+    // The second container's shim does not keep the first container's namespace mounted.
     let shim = node.state(&bee).shim.unwrap().pid;
     let mounts = std::fs::read_to_string(format!("/proc/{shim}/mountinfo")).unwrap();
-    // Those that other nodes of this machine make later come and go in it as they do on the host.
+    // Count only this node's namespaces: those that other nodes on this host create later propagate into the shim.
     let of_node = |line: &&str| line.contains(" nsfs ") && line.contains(node.directory.path().to_str().unwrap());
     assert_eq!(mounts.lines().filter(of_node).count(), 1, "{mounts}");
     let resolv = String::from_utf8(node.exec(&bee, &["cat", "/etc/resolv.conf"]).stdout).unwrap();
@@ -140,7 +140,7 @@ fn containers_of_a_network_find_each_other(node: &Node) {
     node.runtime.net().remove_network("meadow").unwrap();
 }
 
-fn who_is_on_no_network_asks_nobody_for_names(node: &Node) {
+fn container_without_networks_forwards_no_dns_queries(node: &Node) {
     let spec = NetworkSpec { name: "heath".to_owned(), ..NetworkSpec::default() };
     node.runtime.net().networks().create(&spec).unwrap();
     let endpoint = EndpointConfig { network: "heath".to_owned(), ..EndpointConfig::default() };
@@ -149,19 +149,19 @@ fn who_is_on_no_network_asks_nobody_for_names(node: &Node) {
     config.endpoints = vec![endpoint.clone()];
     let id = node.run(&config);
     let path = node.runtime.roots().run_root.join("containers").join(&id).join("launch.json");
-    let asks_outside = || {
+    let forwards_queries = || {
         let launch: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
         launch["dns"]["host_servers"].as_bool().unwrap()
     };
     node.runtime.disconnect_network(&id, "heath").unwrap();
-    assert!(!asks_outside());
+    assert!(!forwards_queries());
     node.runtime.connect_network(&id, endpoint).unwrap();
-    assert!(asks_outside());
+    assert!(forwards_queries());
     node.runtime.remove(&id, &RemoveOptions { force: true, volumes: true }).unwrap();
     node.runtime.net().remove_network("heath").unwrap();
 }
 
-fn the_host_has_its_name_in_its_own_network_too(node: &Node) {
+fn host_gateway_is_loopback_in_host_network_mode(node: &Node) {
     let mut config = node.config(&["cat", "/etc/hosts"]);
     config.network = NetworkMode::Host;
     config.extra_hosts = vec!["machine:host-gateway".to_owned()];

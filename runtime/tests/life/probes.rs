@@ -9,21 +9,24 @@ use skep_runtime::state::{ContainerState, HealthStatus};
 use crate::fixture::{Case, Node, bind};
 
 pub(crate) const ALL: &[Case] = &[
-    ("health_is_found_out", health_is_found_out),
-    ("only_news_of_the_health_is_written_to_the_disk", only_news_of_the_health_is_written_to_the_disk),
-    ("a_probe_whose_program_cannot_be_opened_holds_nobody_up", a_probe_whose_program_cannot_be_opened_holds_nobody_up),
+    ("health_probes_set_healthy_and_unhealthy_status", health_probes_set_healthy_and_unhealthy_status),
+    ("unchanged_health_status_does_not_rewrite_state_json", unchanged_health_status_does_not_rewrite_state_json),
+    (
+        "health_probe_blocked_opening_its_executable_does_not_block_shim",
+        health_probe_blocked_opening_its_executable_does_not_block_shim,
+    ),
 ];
 
 fn every_moment(test: &[&str]) -> HealthCheck {
-    let test = test.iter().map(|word| (*word).to_owned()).collect();
+    let test = test.iter().map(|arg| (*arg).to_owned()).collect();
     HealthCheck { test, interval_ns: 100_000_000, retries: 2, ..HealthCheck::default() }
 }
 
-fn is(wanted: HealthStatus) -> impl Fn(&ContainerState) -> bool {
-    move |state| state.health.as_ref().is_some_and(|health| health.status == wanted)
+fn is(expected: HealthStatus) -> impl Fn(&ContainerState) -> bool {
+    move |state| state.health.as_ref().is_some_and(|health| health.status == expected)
 }
 
-fn health_is_found_out(node: &Node) {
+fn health_probes_set_healthy_and_unhealthy_status(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.health = Some(every_moment(&["CMD-SHELL", "echo looked; test ! -e /sick"]));
     let id = node.run(&config);
@@ -36,7 +39,7 @@ fn health_is_found_out(node: &Node) {
     assert_eq!(listed.state.health.map(|health| health.status), Some(HealthStatus::Unhealthy));
 }
 
-fn only_news_of_the_health_is_written_to_the_disk(node: &Node) {
+fn unchanged_health_status_does_not_rewrite_state_json(node: &Node) {
     let mut config = node.config(&["sleep", "1000"]);
     config.health = Some(every_moment(&["CMD", "true"]));
     let id = node.run(&config);
@@ -50,24 +53,24 @@ fn only_news_of_the_health_is_written_to_the_disk(node: &Node) {
     assert!(node.state(&id).health.unwrap().log.len() >= 4, "all of it is on record in the end");
 }
 
-fn a_probe_whose_program_cannot_be_opened_holds_nobody_up(node: &Node) {
+fn health_probe_blocked_opening_its_executable_does_not_block_shim(node: &Node) {
     let programs = node.directory.path().join("programs");
     fs::create_dir(&programs).unwrap();
     fs::copy("/bin/busybox", programs.join("true")).unwrap();
-    let held = lease::hold(&programs.join("true"));
+    let file_lease = lease::hold(&programs.join("true"));
     let mut config = node.config(&["sleep", "1000"]);
     config.mounts = vec![bind(&programs, "/programs", false)];
     config.health = Some(HealthCheck { timeout_ns: 1_000_000_000, ..every_moment(&["CMD", "/programs/true"]) });
     let id = node.run(&config);
     let state = node.until(&id, |state| state.health.as_ref().is_some_and(|health| !health.log.is_empty()));
-    let said = &state.health.unwrap().log[0].output;
-    assert!(said.contains("exceeded timeout"), "{said}");
-    drop(held);
+    let message = &state.health.unwrap().log[0].output;
+    assert!(message.contains("exceeded timeout"), "{message}");
+    drop(file_lease);
     node.until(&id, is(HealthStatus::Healthy));
 }
 
 mod lease {
-    //! A file that cannot be opened for a while, as on a server that does not answer.
+    //! Makes opening a file block for a while, as on an unresponsive server.
     #![allow(unsafe_code)]
 
     use std::fs::File;
@@ -77,7 +80,7 @@ mod lease {
     /// From fcntl.h.
     const F_SETSIG: libc::c_int = 10;
 
-    /// Whoever opens the file waits as long as the result lives, but no longer than 45 seconds.
+    /// Takes a lease: opening the file blocks until the result is dropped, for at most 45 seconds.
     pub(super) fn hold(path: &Path) -> File {
         let file = File::open(path).unwrap();
         let control = |command, argument: libc::c_int| {
@@ -85,7 +88,7 @@ mod lease {
             let done = unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
             assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
         };
-        // Told of others by the signal that is usual, this process would end.
+        // The default lease-break signal, `SIGIO`, would kill this process.
         control(F_SETSIG, libc::SIGURG);
         control(libc::F_SETLEASE, libc::F_WRLCK);
         file

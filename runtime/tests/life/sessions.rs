@@ -11,36 +11,42 @@ use skep_runtime::{
 use crate::fixture::{Case, Node};
 
 pub(crate) const ALL: &[Case] = &[
-    ("a_dropped_session_ends_the_input_and_nothing_else", a_dropped_session_ends_the_input_and_nothing_else),
-    ("whoever_leaves_keeps_the_input_open", whoever_leaves_keeps_the_input_open),
-    ("a_terminal_takes_keys_sizes_and_signals", a_terminal_takes_keys_sizes_and_signals),
-    ("an_end_is_told_once", an_end_is_told_once),
-    ("many_sessions_are_held_at_once", many_sessions_are_held_at_once),
-    ("a_follower_that_is_asked_never_waits", a_follower_that_is_asked_never_waits),
-    ("who_comes_before_the_program_misses_nothing", who_comes_before_the_program_misses_nothing),
-    ("who_waits_in_vain_is_told", who_waits_in_vain_is_told),
+    (
+        "dropped_exec_session_closes_stdin_and_process_keeps_running",
+        dropped_exec_session_closes_stdin_and_process_keeps_running,
+    ),
+    ("detaching_from_exec_session_keeps_stdin_open", detaching_from_exec_session_keeps_stdin_open),
+    ("exec_terminal_receives_input_resizes_and_signals", exec_terminal_receives_input_resizes_and_signals),
+    ("exec_exit_is_reported_only_once", exec_exit_is_reported_only_once),
+    ("concurrent_exec_sessions_are_independent", concurrent_exec_sessions_are_independent),
+    ("log_follower_try_next_does_not_block", log_follower_try_next_does_not_block),
+    (
+        "clients_attached_before_start_get_all_output_and_exit_code",
+        clients_attached_before_start_get_all_output_and_exit_code,
+    ),
+    ("wait_for_next_exit_fails_when_container_is_removed", wait_for_next_exit_fails_when_container_is_removed),
 ];
 
 fn options(args: &[&str]) -> ExecOptions {
-    ExecOptions { args: args.iter().map(|word| (*word).to_owned()).collect(), stdin: true, ..ExecOptions::default() }
+    ExecOptions { args: args.iter().map(|arg| (*arg).to_owned()).collect(), stdin: true, ..ExecOptions::default() }
 }
 
-/// As a server does: from a thread that is not the only one.
+/// Calls `exec` from a secondary thread, as a server does.
 fn exec(node: &Node, id: &str, options: &ExecOptions) -> Session {
     let session = std::thread::scope(|scope| scope.spawn(|| node.runtime.exec(id, options)).join().unwrap()).unwrap();
     session.socket().set_nonblocking(false).unwrap();
     session
 }
 
-fn say(session: &Session, input: Input<'_>) {
+fn send_input(session: &Session, input: Input<'_>) {
     let mut bytes = Vec::new();
     input.encode(&mut bytes);
     let mut socket = session.socket();
     socket.write_all(&bytes).unwrap();
 }
 
-/// Everything until `done`, or the end.
-fn hear(session: &Session, done: impl Fn(&str) -> bool) -> (String, Option<i32>) {
+/// Reads output until `done` returns true or the session ends.
+fn read_output_until(session: &Session, done: impl Fn(&str) -> bool) -> (String, Option<i32>) {
     let (mut decoder, mut text, mut buffer) = (OutputDecoder::default(), Vec::new(), [0; 4096]);
     loop {
         let mut socket = session.socket();
@@ -52,72 +58,72 @@ fn hear(session: &Session, done: impl Fn(&str) -> bool) -> (String, Option<i32>)
                 Output::Ended(code) => return (String::from_utf8(text).unwrap(), Some(code)),
             }
         }
-        let said = String::from_utf8_lossy(&text).into_owned();
-        if count == 0 || done(&said) {
-            return (said, None);
+        let received = String::from_utf8_lossy(&text).into_owned();
+        if count == 0 || done(&received) {
+            return (received, None);
         }
     }
 }
 
-fn until_there(node: &Node, id: &str, path: &str) {
+fn wait_for_path(node: &Node, id: &str, path: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !node.exec(id, &["test", "-e", path]).status.success() {
         assert!(Instant::now() < deadline, "{path} never came");
     }
 }
 
-fn a_dropped_session_ends_the_input_and_nothing_else(node: &Node) {
+fn dropped_exec_session_closes_stdin_and_process_keeps_running(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let session = exec(node, &id, &options(&["sh", "-c", "cat > /got; yes | head -c 1000000; touch /ended"]));
-    say(&session, Input::Stdin(b"through"));
+    send_input(&session, Input::Stdin(b"through"));
     drop(session);
-    until_there(node, &id, "/ended");
+    wait_for_path(node, &id, "/ended");
     assert_eq!(node.exec(&id, &["cat", "/got"]).stdout, b"through");
 }
 
-fn whoever_leaves_keeps_the_input_open(node: &Node) {
+fn detaching_from_exec_session_keeps_stdin_open(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let session = exec(node, &id, &options(&["cat"]));
-    say(&session, Input::Stdin(b"x"));
-    assert_eq!(hear(&session, |text| text == "x").0, "x");
-    say(&session, Input::Leave);
-    // The helper has understood when it closes the connection.
-    assert_eq!(hear(&session, |_| false), (String::new(), None));
+    send_input(&session, Input::Stdin(b"x"));
+    assert_eq!(read_output_until(&session, |text| text == "x").0, "x");
+    send_input(&session, Input::Leave);
+    // The helper closes the connection once it has handled the request.
+    assert_eq!(read_output_until(&session, |_| false), (String::new(), None));
     let ps = String::from_utf8(node.exec(&id, &["ps"]).stdout).unwrap();
     assert!(ps.lines().any(|line| line.ends_with(" cat")), "{ps}");
 }
 
-fn a_terminal_takes_keys_sizes_and_signals(node: &Node) {
+fn exec_terminal_receives_input_resizes_and_signals(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let on_terminal = |args| ExecOptions { tty: true, terminal_size: Some((20, 40)), ..options(args) };
     let session = exec(node, &id, &on_terminal(&["sh", "-c", "stty size; read line; stty size; exit 4"]));
     assert!(session.has_terminal() && session.takes_input());
-    hear(&session, |text| text.contains("20 40"));
-    say(&session, Input::Window { rows: 33, columns: 77 });
-    say(&session, Input::Stdin(b"\n"));
-    let (said, code) = hear(&session, |_| false);
-    assert!(said.contains("33 77"), "{said}");
+    read_output_until(&session, |text| text.contains("20 40"));
+    send_input(&session, Input::Window { rows: 33, columns: 77 });
+    send_input(&session, Input::Stdin(b"\n"));
+    let (output, code) = read_output_until(&session, |_| false);
+    assert!(output.contains("33 77"), "{output}");
     assert_eq!(code, Some(4));
-    // A signal overtakes what the program does not read.
+    // A signal is delivered even while unread input is pending.
     let session = exec(node, &id, &options(&["sleep", "1000"]));
-    say(&session, Input::Stdin(&[b'x'; 100_000]));
+    send_input(&session, Input::Stdin(&[b'x'; 100_000]));
     session.peer().signal(40).unwrap();
-    assert_eq!(hear(&session, |_| false).1, Some(168));
+    assert_eq!(read_output_until(&session, |_| false).1, Some(168));
     session.peer().signal(40).unwrap();
 }
 
-/// A signal may tell of an end that is known already: that of another child came just before.
-fn an_end_is_told_once(node: &Node) {
+/// `SIGCHLD` may report an exit that is already known, if another child's signal came just before.
+fn exec_exit_is_reported_only_once(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let script = "yes & sleep 0.3; kill $!; wait; touch /ended; exit 7";
     let session = exec(node, &id, &options(&["sh", "-c", script]));
-    until_there(node, &id, "/ended");
+    wait_for_path(node, &id, "/ended");
     let ps = || String::from_utf8(node.exec(&id, &["ps"]).stdout).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     while ps().contains(" sh") {
         assert!(Instant::now() < deadline, "{}", ps());
     }
-    // It waits for its client to read.
+    // The helper is waiting for its client to read.
     let is_helper = |pid: &i32| {
         let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.contains("__exec") && line.contains(&id)
@@ -129,20 +135,20 @@ fn an_end_is_told_once(node: &Node) {
     for helper in helpers {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(helper), nix::sys::signal::Signal::SIGCHLD).ok();
     }
-    assert_eq!(hear(&session, |_| false).1, Some(7));
+    assert_eq!(read_output_until(&session, |_| false).1, Some(7));
 }
 
-fn many_sessions_are_held_at_once(node: &Node) {
+fn concurrent_exec_sessions_are_independent(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     let sessions: Vec<Session> = (0..8).map(|_| exec(node, &id, &options(&["cat"]))).collect();
     for (number, session) in sessions.iter().enumerate() {
-        say(session, Input::Stdin(number.to_string().as_bytes()));
+        send_input(session, Input::Stdin(number.to_string().as_bytes()));
     }
     for (number, session) in sessions.iter().enumerate() {
-        say(session, Input::EndOfStdin);
-        assert_eq!(hear(session, |_| false), (number.to_string(), Some(0)));
+        send_input(session, Input::EndOfStdin);
+        assert_eq!(read_output_until(session, |_| false), (number.to_string(), Some(0)));
     }
-    // Nobody's child is left to be waited for.
+    // No child process is left to reap.
     let waited = nix::sys::wait::waitpid(None, Some(nix::sys::wait::WaitPidFlag::WNOHANG));
     assert_eq!(waited, Err(nix::errno::Errno::ECHILD));
     let mut config = node.config(&["cat"]);
@@ -150,13 +156,13 @@ fn many_sessions_are_held_at_once(node: &Node) {
     let open = node.run(&config);
     let session = node.runtime.attach(&open, Attach { stdin: true, stdout: true, stderr: true }).unwrap();
     session.socket().set_nonblocking(false).unwrap();
-    say(&session, Input::Stdin(b"attached"));
-    assert_eq!(hear(&session, |text| text == "attached").0, "attached");
+    send_input(&session, Input::Stdin(b"attached"));
+    assert_eq!(read_output_until(&session, |text| text == "attached").0, "attached");
     session.peer().signal(9).unwrap();
-    assert_eq!(hear(&session, |_| false).1, Some(137));
+    assert_eq!(read_output_until(&session, |_| false).1, Some(137));
 }
 
-fn a_follower_that_is_asked_never_waits(node: &Node) {
+fn log_follower_try_next_does_not_block(node: &Node) {
     let id = node.run(&node.shell("mkfifo /fifo; echo first; read x < /fifo"));
     node.until_printed(&id, "first");
     let follow = LogOptions { follow: true, ..LogOptions::default() };
@@ -164,47 +170,47 @@ fn a_follower_that_is_asked_never_waits(node: &Node) {
     assert!(matches!(reader.try_next().unwrap(), LogRead::Entry(entry) if entry.line == b"first\n"));
     assert_eq!(reader.try_next().unwrap(), LogRead::Pending);
     assert!(reader.changes().is_some());
-    // It lets the container's first process end, and is killed with it if that is faster.
+    // This exec lets the init process exit, and may be killed with the container before it finishes.
     let let_go = node.exec(&id, &["sh", "-c", "echo go > /fifo"]).status.code();
     assert!(matches!(let_go, Some(0 | 137)), "{let_go:?}");
     assert!(reader.next().is_none());
 }
 
-fn awaited(ahead: Result<Ahead>) -> Awaited {
-    match ahead.unwrap() {
-        Ahead::Awaited(awaited) => awaited,
+fn awaited(result: Result<Ahead>) -> Awaited {
+    match result.unwrap() {
+        Ahead::Awaited(pending) => pending,
         Ahead::Running(_) => panic!("nobody has started it"),
     }
 }
 
-fn who_comes_before_the_program_misses_nothing(node: &Node) {
+fn clients_attached_before_start_get_all_output_and_exit_code(node: &Node) {
     let id = node.create(&node.shell("echo first; exit 7"));
     let outputs = Attach { stdin: false, stdout: true, stderr: true };
-    // One life after the other.
+    // Two consecutive runs of the container.
     for _ in 0..2 {
         let attach = || awaited(node.runtime.attach_ahead(&id, outputs));
         let clients = [attach(), attach(), awaited(node.runtime.wait_for_next_exit(&id))];
         assert!(clients.iter().all(|client| client.accept().unwrap().is_none()));
         node.runtime.start(&id).unwrap();
-        let told = clients.map(|client| {
+        let received = clients.map(|client| {
             let session = client.accept().unwrap().unwrap();
             session.socket().set_nonblocking(false).unwrap();
-            hear(&session, |_| false)
+            read_output_until(&session, |_| false)
         });
         let all = ("first\n".to_owned(), Some(7));
-        assert_eq!(told, [all.clone(), all, (String::new(), Some(7))]);
+        assert_eq!(received, [all.clone(), all, (String::new(), Some(7))]);
     }
     assert!(std::fs::read_dir(node.runtime.roots().run_root.join("ahead")).unwrap().next().is_none());
 }
 
-fn who_waits_in_vain_is_told(node: &Node) {
+fn wait_for_next_exit_fails_when_container_is_removed(node: &Node) {
     let id = node.create(&node.config(&["true"]));
     let client = awaited(node.runtime.wait_for_next_exit(&id));
     node.runtime.remove(&id, &RemoveOptions::default()).unwrap();
     let session = client.accept().unwrap().unwrap();
-    let (mut decoder, mut said, mut socket) = (OutputDecoder::default(), Vec::new(), session.socket());
-    socket.read_to_end(&mut said).unwrap();
-    decoder.push(&said);
+    let (mut decoder, mut received, mut socket) = (OutputDecoder::default(), Vec::new(), session.socket());
+    socket.read_to_end(&mut received).unwrap();
+    decoder.push(&received);
     assert!(matches!(decoder.decode(), Err(Error::Refused(_))));
     assert!(node.runtime.wait_for_next_exit(&id).is_err());
 }

@@ -29,7 +29,7 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
 }
 
-/// The nodes that the OCI runtime specification wants in every container.
+/// The nodes that the OCI runtime specification requires in every container.
 fn default_nodes() -> impl Iterator<Item = Node> {
     let nodes = [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
     nodes.into_iter().map(|(name, major, minor)| Node {
@@ -45,14 +45,14 @@ fn default_nodes() -> impl Iterator<Item = Node> {
 
 /// Creates the requested and default device nodes and the standard symlinks. In a user namespace, where nodes cannot be
 /// created, the host's are bind-mounted. The caller's umask must be 0.
-pub(super) fn create_devices(root: &Root, wanted: &[Node], in_user_namespace: bool) -> Result<(), ProcessError> {
-    let others = default_nodes().filter(|node| !wanted.iter().any(|wanted| wanted.path == node.path));
-    for node in wanted.iter().cloned().chain(others) {
-        let made = match in_user_namespace {
+pub(super) fn create_devices(root: &Root, requested: &[Node], in_user_namespace: bool) -> Result<(), ProcessError> {
+    let others = default_nodes().filter(|node| !requested.iter().any(|requested| requested.path == node.path));
+    for node in requested.iter().cloned().chain(others) {
+        let created = match in_user_namespace {
             true => bind_host_node(root, &node),
             false => create_node(root, &node),
         };
-        made.map_err(|error| setup_error(&format!("cannot create the device {}", node.path), error))?;
+        created.map_err(|error| setup_error(&format!("cannot create the device {}", node.path), error))?;
     }
     create_dev_symlinks(root).map_err(|error| setup_error("cannot create the links in /dev", error))
 }
@@ -63,7 +63,7 @@ fn create_node(root: &Root, node: &Node) -> io::Result<()> {
     let mode = Mode::from_bits_truncate(node.mode);
     match mknodat(&directory, name, node.kind, mode, makedev(node.major, node.minor)) {
         Ok(()) => {}
-        // The image's, or the user's.
+        // The node already exists, from the image or from the user.
         Err(Errno::EEXIST) => return Ok(()),
         Err(error) => return Err(error.into()),
     }

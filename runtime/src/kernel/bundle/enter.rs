@@ -33,7 +33,7 @@ pub(super) struct HostHandles {
     handles: Vec<OwnedFd>,
     /// Existing namespaces to join, the user namespace last: a process in that one can no longer join the host's.
     joined: Vec<(CloneFlags, String, OwnedFd)>,
-    /// The mount namespace in which the container ends up, if that is not its own.
+    /// The mount namespace to join, if the container has none of its own.
     pub(super) mounts: Option<OwnedFd>,
     /// For each mount, the cloned host mount that it needs, if any.
     pub(super) copies: Vec<Option<OwnedFd>>,
@@ -59,7 +59,8 @@ impl HostHandles {
             None => Some(opened(Path::new("/proc/self/ns/mnt"))?),
         };
         joined.sort_by_key(|(kind, ..)| *kind == CloneFlags::CLONE_NEWUSER);
-        let copy = |mount: &Mount| clone_bind_source(bundle, &mount.what, mount.options.bind, mount.options.maps_ids);
+        let copy =
+            |mount: &Mount| clone_bind_source(bundle, &mount.source_kind, mount.options.bind, mount.options.maps_ids);
         let copies = match copies {
             Some(copies) => copies,
             None => bundle.mounts.iter().map(copy).collect::<Result<_>>()?,
@@ -77,18 +78,18 @@ fn file_error(action: &'static str, path: &Path, source: io::Error) -> KernelErr
 /// enter the host root's directories.
 fn clone_bind_source(
     bundle: &Bundle,
-    what: &MountSourceKind,
+    source_kind: &MountSourceKind,
     bind: Option<bool>,
     maps_ids: Option<bool>,
 ) -> Result<Option<OwnedFd>> {
-    let MountSourceKind::Bind { source, ids } = what else { return Ok(None) };
+    let MountSourceKind::Bind { source, ids } = source_kind else { return Ok(None) };
     if ids.is_none() && bundle.find_namespace(CloneFlags::CLONE_NEWUSER).is_none() {
         return Ok(None);
     }
     let path =
         CString::new(source.as_os_str().as_bytes()).map_err(|error| file_error("mount", source, error.into()))?;
     let tree = match mount_api::clone_tree(&path, bind == Some(true)) {
-        // Before Linux 5.2. It is tried by its path, which may do.
+        // Before Linux 5.2: fall back to mounting the source by path, which may work.
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) && ids.is_none() => return Ok(None),
         Err(error) => return Err(KernelError::MountSource { path: source.clone(), source: error }),
         Ok(tree) => tree,
@@ -116,14 +117,14 @@ pub(super) fn enter_namespaces_and_fork_init(
     gate: &StartBarrier,
     channel: &OwnedFd,
 ) -> Result<(), ProcessError> {
-    let failed = |what: String| move |error: nix::Error| setup_error(&what, error.desc());
+    let failed = |context: String| move |error: nix::Error| setup_error(&context, error.desc());
     cgroup::join_cgroups(&entry.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
-    // Here /proc is the host's still, and so are this process' rights.
+    // At this point the process still has the host's `/proc` and its privileges on the host.
     if let Some(score) = bundle.plan.oom_score_adj {
         inherited::set_oom_score(Some(score))?;
     }
     pre_exec::raise_hard_rlimits(&bundle.plan)?;
-    // Moving into another namespace is refused to a process that shares this with others.
+    // setns(2) fails for a process that shares its file system attributes with others.
     unshare(CloneFlags::CLONE_FS).map_err(failed("unshare".to_owned()))?;
     if bundle.find_namespace(CLONE_NEWTIME).is_some_and(|namespace| namespace.path.is_none()) {
         unshare(CLONE_NEWTIME).map_err(failed("cannot create a time namespace".to_owned()))?;

@@ -42,7 +42,7 @@ pub(super) fn set_up_and_exec(
         Ok(environment) => {
             gate.report_exec();
             if bundle.init {
-                // By then, the channel may have the place of one of the gate's files.
+                // By the time the exec fails, the channel may have taken the descriptor number of one of the start barrier's FIFOs.
                 let error = init::exec_as_init(&bundle.plan.arguments, &environment, channel.as_fd());
                 send_message(channel.as_fd(), &Message::Failed(error), None);
                 sys::exit_now(1)
@@ -67,15 +67,14 @@ fn set_up_container(
         create_session_keyring(&bundle.id)?;
     }
     set_uts_names(bundle)?;
-    // The modes of what is made here are those that are asked for.
+    // Clear the umask, so that files created here get exactly the requested modes.
     umask(Mode::empty());
     let mut tree = RootfsBuilder::prepare_root(bundle)?;
     for (mount, copied) in bundle.mounts.iter().zip(&entry.copies) {
         tree.add_mount(mount, copied.as_ref(), &entry.cgroups)?;
     }
-    let has_own_dev =
-        |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
-    if !bundle.mounts.iter().any(has_own_dev) {
+    let binds_dev = |mount: &super::Mount| mount.target.trim_end_matches('/') == "/dev" && mount.options.bind.is_some();
+    if !bundle.mounts.iter().any(binds_dev) {
         devices::create_devices(
             &tree.root,
             &bundle.devices,
@@ -90,14 +89,14 @@ fn set_up_container(
     hooks::run_hooks("createContainer", bundle.hooks.create_container().as_ref(), &state, &HookEnvironment::default())?;
     tree::enter_rootfs(bundle)?;
     let terminal = set_up_after_pivot(bundle, &tree.read_only_later, channel)?;
-    // Its descriptors are about to be closed.
+    // Drop the builder now, because its descriptors are about to be closed.
     drop(tree);
     if let (Some(root), Some(namespace)) = (&bundle.shared_root, &entry.mounts) {
         tree::attach_to_shared_namespace(root, namespace)?;
     }
     let identity = user::resolve_user(&bundle.plan.user)?;
-    let kept: [BorrowedFd<'_>; 2] = gate.fifo_descriptors().map(AsFd::as_fd);
-    let environment = pre_exec::set_up_process(&bundle.plan, &identity, terminal, channel.as_fd(), &kept)?;
+    let barrier_fds: [BorrowedFd<'_>; 2] = gate.fifo_descriptors().map(AsFd::as_fd);
+    let environment = pre_exec::set_up_process(&bundle.plan, &identity, terminal, channel.as_fd(), &barrier_fds)?;
     pre_exec::check_executable(&bundle.plan.arguments, &environment)?;
     Ok(environment)
 }
@@ -137,20 +136,20 @@ fn wait_for_start(
     environment: Vec<CString>,
 ) -> Result<Vec<CString>, ProcessError> {
     gate.wait().map_err(|error| setup_error("cannot wait on the start FIFO for the OCI start command", error))?;
-    let surroundings = HookEnvironment {
+    let hook_env = HookEnvironment {
         directory: None,
         environment: Some(environment.clone()),
         stream_label: bundle.mount_label.clone(),
     };
     let state = bundle.hook_state("created", getpid().as_raw());
-    hooks::run_hooks("startContainer", bundle.hooks.start_container().as_ref(), &state, &surroundings)?;
+    hooks::run_hooks("startContainer", bundle.hooks.start_container().as_ref(), &state, &hook_env)?;
     Ok(environment)
 }
 
 fn create_session_keyring(id: &str) -> Result<(), ProcessError> {
     let name = CString::new(format!("_ses.{id}")).unwrap_or_default();
     match join_new_keyring(Some(&name)) {
-        // A kernel without keys keeps none for the caller either.
+        // On a kernel without keyrings, the caller has no keys to protect.
         Err(error) if error.raw_os_error() != Some(libc::ENOSYS) => {
             Err(setup_error("cannot create a session keyring", error))
         }

@@ -18,14 +18,14 @@ use super::super::error::ProcessError;
 use crate::kernel::pre_exec::setup_error;
 use crate::kernel::selinux;
 
-/// A container's state, as the OCI runtime specification has it.
+/// A container's state, as defined by the OCI runtime specification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct State<'a> {
     pub(crate) oci_version: &'a str,
     pub(crate) id: &'a str,
     pub(crate) status: &'a str,
-    /// 0 where there is none.
+    /// The init process's PID; 0 if there is none.
     pub(crate) pid: i32,
     pub(crate) bundle: &'a Path,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,20 +47,20 @@ pub(crate) fn run_hooks(
     stage: &str,
     hooks: Option<&Vec<Hook>>,
     state: &State<'_>,
-    surroundings: &HookEnvironment,
+    hook_env: &HookEnvironment,
 ) -> Result<(), ProcessError> {
     for (index, hook) in hooks.into_iter().flatten().enumerate() {
-        run_hook(hook, state, surroundings).map_err(|error| {
+        run_hook(hook, state, hook_env).map_err(|error| {
             setup_error(&format!("error running {stage} hook #{index} ({})", hook.path().display()), error)
         })?;
     }
     Ok(())
 }
 
-fn run_hook(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> io::Result<()> {
+fn run_hook(hook: &Hook, state: &State<'_>, hook_env: &HookEnvironment) -> io::Result<()> {
     let file = |name| memfd_create(name, MFdFlags::MFD_CLOEXEC).map(File::from);
     let (mut input, mut output) = (file(c"state")?, file(c"output")?);
-    if let Some(label) = &surroundings.stream_label {
+    if let Some(label) = &hook_env.stream_label {
         [&input, &output].into_iter().try_for_each(|stream| selinux::set_open_file_label(stream, label))?;
     }
     input.write_all(&serde_json::to_vec(state)?)?;
@@ -70,13 +70,13 @@ fn run_hook(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> i
     if let Some((name, arguments)) = arguments.split_first() {
         command.arg0(name).args(arguments);
     }
-    if let Some(directory) = &surroundings.directory {
+    if let Some(directory) = &hook_env.directory {
         command.current_dir(directory);
     }
-    let own: Option<Vec<&OsStr>> = hook.env().as_ref().map(|env| env.iter().map(OsStr::new).collect());
-    let others = surroundings.environment.as_ref();
+    let explicit_env: Option<Vec<&OsStr>> = hook.env().as_ref().map(|env| env.iter().map(OsStr::new).collect());
+    let others = hook_env.environment.as_ref();
     if let Some(environment) =
-        own.or_else(|| Some(others?.iter().map(|entry| OsStr::from_bytes(entry.as_bytes())).collect()))
+        explicit_env.or_else(|| Some(others?.iter().map(|entry| OsStr::from_bytes(entry.as_bytes())).collect()))
     {
         command.env_clear().envs(environment.into_iter().filter_map(split_env_entry));
     }
@@ -92,10 +92,10 @@ fn run_hook(hook: &Hook, state: &State<'_>, surroundings: &HookEnvironment) -> i
     if status.success() {
         return Ok(());
     }
-    let mut said = String::new();
+    let mut message = String::new();
     output.rewind()?;
-    output.read_to_string(&mut said).ok();
-    Err(io::Error::other(format!("{status}: {}", said.trim())))
+    output.read_to_string(&mut message).ok();
+    Err(io::Error::other(format!("{status}: {}", message.trim())))
 }
 
 fn split_env_entry(entry: &OsStr) -> Option<(&OsStr, &OsStr)> {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_reads_the_state_and_its_failure_is_told_with_its_words() {
+    fn oci_hook_gets_state_on_stdin_and_its_error_includes_stderr() {
         let state = r#"{"ociVersion":"1.0.2","id":"box","status":"creating","pid":7,"bundle":"/b"}"#;
         run_script(&format!("test \"$(cat)\" = '{state}'"), i64::MAX).unwrap();
         let error = run_script("echo no such bridge >&2; exit 3", 60).unwrap_err();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_whose_time_is_over_is_ended() {
+    fn oci_hook_is_killed_after_its_timeout() {
         let error = run_script("sleep 600", 0).unwrap_err();
         assert!(error.contains("timed out after 0 seconds"), "{error}");
     }

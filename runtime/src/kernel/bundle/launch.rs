@@ -20,11 +20,11 @@ use super::start_barrier::StartBarrier;
 use crate::error_chain::DisplayChain;
 use crate::kernel::pre_exec;
 
-/// A container whose first process, a child of this one, is ready.
+/// A container whose init process, a child of this process, is ready.
 #[derive(Debug)]
 pub(crate) struct Launched {
     pub(crate) pid: i32,
-    /// Start time of the first process (clock ticks since boot).
+    /// Start time of the init process (clock ticks since boot).
     pub(crate) start_time: u64,
     /// Master of the pseudo-terminal, if it has one.
     pub(crate) terminal: Option<OwnedFd>,
@@ -76,11 +76,11 @@ pub(crate) fn launch_container(bundle: &Bundle, gate: StartBarrier, provided: La
     let LaunchInputs { streams, copies } = provided;
     let entry = HostHandles::open(bundle, copies)?;
     let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
-    // Nothing in a namespace that is joined may look into, or trace, the processes on their way in (CVE-2016-9962).
+    // Processes in a joined namespace must not be able to inspect or trace the processes that are entering it (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let joiner = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
-            // The first process has to see the end of this conversation.
+            // Close the parent's end, so that the init process can see EOF on the channel.
             drop(channel);
             let ran = pre_exec::set_standard_streams(streams)
                 .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &entry, &gate, &far_end));
@@ -129,9 +129,9 @@ fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut
             .map_err(|error| KernelError::Reported(DisplayChain(&error).to_string()))?;
     }
     let (state, hooks) = (bundle.hook_state("created", pid), &bundle.hooks);
-    let surroundings = HookEnvironment { directory: Some(bundle.directory.clone()), ..Default::default() };
-    hooks::run_hooks("prestart", hooks.prestart().as_ref(), &state, &surroundings)?;
-    hooks::run_hooks("createRuntime", hooks.create_runtime().as_ref(), &state, &surroundings)?;
+    let hook_env = HookEnvironment { directory: Some(bundle.directory.clone()), ..Default::default() };
+    hooks::run_hooks("prestart", hooks.prestart().as_ref(), &state, &hook_env)?;
+    hooks::run_hooks("createRuntime", hooks.create_runtime().as_ref(), &state, &hook_env)?;
     status::resume_child(channel).map_err(syscall_error("sendmsg"))?;
     if let Some(agent) = &bundle.plan.agent {
         agent.send_notify_fd(channel, report)?;
@@ -141,12 +141,12 @@ fn supervise_setup(bundle: &Bundle, joiner: i32, channel: &OwnedFd, report: &mut
 
 /// Reads messages until the new process reaches `step`. Its PID may arrive later, from another process.
 fn wait_for_setup_step(channel: &OwnedFd, report: &mut Report, step: Step) -> Result<()> {
-    let is_there = |report: &Report| report.step == Some(step) && (step == Step::Users || report.pid.is_some());
-    read_messages(channel, report, |report| report.failure.is_some() || is_there(report))
+    let is_reached = |report: &Report| report.step == Some(step) && (step == Step::Users || report.pid.is_some());
+    read_messages(channel, report, |report| report.failure.is_some() || is_reached(report))
         .map_err(syscall_error("recvmsg"))?;
     match report.failure.take() {
         Some(failure) => Err(KernelError::Process(failure)),
-        None if is_there(report) => Ok(()),
+        None if is_reached(report) => Ok(()),
         None => Err(early_exit_error()),
     }
 }

@@ -12,7 +12,7 @@
 //! exist.
 //!
 //! Invariants:
-//! - **The first process ends by itself** when its caller is killed before the container is on record.
+//! - **The init process exits by itself** if its caller is killed before the container is recorded.
 //! - **Whatever a bundle requests is either applied or rejected**, by the code that builds a [`Bundle`] from it.
 
 pub(crate) mod devices;
@@ -45,7 +45,7 @@ pub(crate) struct Bundle {
     pub(crate) version: String,
     /// Passed to hooks.
     pub(crate) annotations: Option<HashMap<String, String>>,
-    /// Where the bundle is.
+    /// The bundle directory.
     pub(crate) directory: PathBuf,
     /// Its root file system, by a path without symbolic links.
     pub(crate) rootfs: PathBuf,
@@ -53,7 +53,7 @@ pub(crate) struct Bundle {
     pub(crate) read_only: bool,
     /// Mount propagation between the host and the container; by default, into the container.
     pub(crate) propagation: Option<MsFlags>,
-    /// Which namespaces are not the caller's.
+    /// The namespaces that are not shared with the caller.
     pub(crate) namespaces: Vec<Namespace>,
     /// The mount point of the rootfs, if the container has no mount namespace of its own.
     pub(crate) shared_root: Option<PathBuf>,
@@ -67,9 +67,9 @@ pub(crate) struct Bundle {
     pub(crate) domainname: Option<String>,
     /// The mounts, in mount order.
     pub(crate) mounts: Vec<Mount>,
-    /// SELinux' label for the files of what is mounted.
+    /// The SELinux label for the files of mounted file systems.
     pub(crate) mount_label: Option<String>,
-    /// Device nodes beside those that every container has.
+    /// Device nodes in addition to the default ones.
     pub(crate) devices: Vec<devices::Node>,
     pub(crate) sysctls: BTreeMap<String, String>,
     pub(crate) masked_paths: Vec<String>,
@@ -100,7 +100,7 @@ pub(crate) struct Namespace {
 pub(crate) struct Mount {
     /// Path inside the container.
     pub(crate) target: String,
-    pub(crate) what: MountSourceKind,
+    pub(crate) source_kind: MountSourceKind,
     pub(crate) options: options::Options,
 }
 
@@ -116,7 +116,7 @@ pub(crate) enum MountSourceKind {
 }
 
 impl Bundle {
-    /// The namespace of a kind, if it is not the caller's.
+    /// The namespace of this kind, unless it is shared with the caller.
     pub(crate) fn find_namespace(&self, kind: CloneFlags) -> Option<&Namespace> {
         self.namespaces.iter().find(|namespace| namespace.kind == kind)
     }

@@ -60,8 +60,8 @@ pub(crate) struct Options {
     /// Set for a bind mount; true if it is recursive.
     pub(crate) bind: Option<bool>,
     pub(crate) flags: MsFlags,
-    /// `MOUNT_ATTR_…` to set and to clear, here and on all mounts below.
-    pub(crate) below: (u64, u64),
+    /// The `MOUNT_ATTR_…` flags to set and to clear, on this mount and all its submounts.
+    pub(crate) recursive_attrs: (u64, u64),
     /// Propagation flags, applied in order.
     pub(crate) propagation: Vec<MsFlags>,
     /// `tmpcopyup`: the tmpfs starts with a copy of the directory that it covers.
@@ -74,43 +74,43 @@ pub(crate) struct Options {
 
 impl Options {
     /// Parses and groups the options.
-    pub(crate) fn parse(words: &[String]) -> Self {
+    pub(crate) fn parse(items: &[String]) -> Self {
         let mut options = Self {
             bind: None,
             flags: MsFlags::empty(),
-            below: (0, 0),
+            recursive_attrs: (0, 0),
             propagation: Vec::new(),
             copies_up: false,
             maps_ids: None,
             data: String::new(),
         };
-        let rest: Vec<&str> = words.iter().map(String::as_str).filter(|word| !options.parse_option(word)).collect();
+        let rest: Vec<&str> = items.iter().map(String::as_str).filter(|option| !options.parse_option(option)).collect();
         let (flags, data) = parse_mount_options(options.flags, &rest.join(","));
         Self { flags, data, ..options }
     }
 
     /// Parses an option that the runtime handles itself, instead of the file system or mount(8). Returns whether it is
     /// one.
-    fn parse_option(&mut self, word: &str) -> bool {
-        match word {
+    fn parse_option(&mut self, option: &str) -> bool {
+        match option {
             "bind" => self.bind = self.bind.or(Some(false)),
             "rbind" => self.bind = Some(true),
             "tmpcopyup" => self.copies_up = true,
             "idmap" => self.maps_ids = self.maps_ids.or(Some(false)),
             "ridmap" => self.maps_ids = Some(true),
-            _ => return self.parse_flag(word),
+            _ => return self.parse_flag(option),
         }
         true
     }
 
-    fn parse_flag(&mut self, word: &str) -> bool {
-        if let Some((_, flag, set)) = MORE_FLAGS.iter().find(|(name, ..)| *name == word) {
+    fn parse_flag(&mut self, option: &str) -> bool {
+        if let Some((_, flag, set)) = MORE_FLAGS.iter().find(|(name, ..)| *name == option) {
             self.flags.set(*flag, *set);
-        } else if let Some(flags) = parse_propagation_flags(word) {
+        } else if let Some(flags) = parse_propagation_flags(option) {
             self.propagation.push(flags);
-        } else if let Some((_, set, clear)) = RECURSIVE_ATTRS.iter().find(|(name, ..)| *name == word) {
-            // A later one takes back an earlier one.
-            self.below = ((self.below.0 & !clear) | set, (self.below.1 & !set) | clear);
+        } else if let Some((_, set, clear)) = RECURSIVE_ATTRS.iter().find(|(name, ..)| *name == option) {
+            // A later option overrides an earlier one.
+            self.recursive_attrs = ((self.recursive_attrs.0 & !clear) | set, (self.recursive_attrs.1 & !set) | clear);
         } else {
             return false;
         }
@@ -119,8 +119,8 @@ impl Options {
 }
 
 /// The mount flags of a propagation option.
-pub(crate) fn parse_propagation_flags(word: &str) -> Option<MsFlags> {
-    PROPAGATION.iter().find(|(name, _)| *name == word).map(|(_, flags)| *flags)
+pub(crate) fn parse_propagation_flags(option: &str) -> Option<MsFlags> {
+    PROPAGATION.iter().find(|(name, _)| *name == option).map(|(_, flags)| *flags)
 }
 
 /// All options that are not file-system-specific, in alphabetical order.
@@ -152,8 +152,8 @@ pub(crate) fn known_options() -> Vec<&'static str> {
         "tmpcopyup",
     ];
     let flags = MORE_FLAGS.iter().map(|(name, ..)| *name);
-    let more = PROPAGATION.iter().map(|(name, _)| *name).chain(RECURSIVE_ATTRS.iter().map(|(name, ..)| *name));
-    let mut names: Vec<&str> = OTHERS.into_iter().chain(flags).chain(more).collect();
+    let extra = PROPAGATION.iter().map(|(name, _)| *name).chain(RECURSIVE_ATTRS.iter().map(|(name, ..)| *name));
+    let mut names: Vec<&str> = OTHERS.into_iter().chain(flags).chain(extra).collect();
     names.sort_unstable();
     names
 }
@@ -167,14 +167,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_called_known_is_left_to_no_file_system() {
+    fn known_mount_options_are_not_passed_as_file_system_data() {
         for name in known_options() {
             assert_eq!(parse(name).data, "", "{name}");
         }
     }
 
     #[test]
-    fn options_are_sorted() {
+    fn mount_options_are_split_into_flags_propagation_and_data() {
         let options = parse("rbind,ro,nosuid,rprivate,size=1m,mode=755");
         assert_eq!(options.bind, Some(true));
         assert_eq!(options.flags, MsFlags::MS_RDONLY | MsFlags::MS_NOSUID);
@@ -183,10 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_two_opposites_counts() {
-        assert_eq!(parse("rro,rrw").below, (0, libc::MOUNT_ATTR_RDONLY));
-        assert_eq!(parse("rrw,rro").below, (libc::MOUNT_ATTR_RDONLY, 0));
+    fn last_of_two_conflicting_mount_options_wins() {
+        assert_eq!(parse("rro,rrw").recursive_attrs, (0, libc::MOUNT_ATTR_RDONLY));
+        assert_eq!(parse("rrw,rro").recursive_attrs, (libc::MOUNT_ATTR_RDONLY, 0));
         assert_eq!(parse("ro,rw").flags, MsFlags::empty());
-        assert_eq!(parse("rnoatime").below, (libc::MOUNT_ATTR_NOATIME, libc::MOUNT_ATTR__ATIME));
+        assert_eq!(parse("rnoatime").recursive_attrs, (libc::MOUNT_ATTR_NOATIME, libc::MOUNT_ATTR__ATIME));
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct StartBarrier {
 impl StartBarrier {
     /// Creates the barrier's FIFOs in a directory. It counts as waiting while any process holds these descriptors.
     pub(crate) fn create(directory: &Path) -> io::Result<Self> {
-        let make = |name: &str| -> io::Result<OwnedFd> {
+        let create_fifo = |name: &str| -> io::Result<OwnedFd> {
             let path = directory.join(name);
             match mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR) {
                 Ok(()) | Err(Errno::EEXIST) => {}
@@ -39,7 +39,7 @@ impl StartBarrier {
             // Opened read-write, so that the open does not block for the other end.
             Ok(open(&path, OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())?)
         };
-        Ok(Self { start: make(START)?, outcome: make(OUTCOME)? })
+        Ok(Self { start: create_fifo(START)?, outcome: create_fifo(OUTCOME)? })
     }
 
     /// The descriptors that have to stay open.
@@ -102,18 +102,18 @@ mod tests {
     use crate::kernel::ProcessErrorKind;
 
     #[test]
-    fn the_gate_is_shut_as_long_as_somebody_waits_and_tells_what_became_of_it() {
+    fn start_barrier_detects_waiting_init_and_reports_its_outcome() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         assert!(!is_init_process_waiting(path));
         for error in [None, Some(ProcessError { kind: ProcessErrorKind::Setup, message: "no".to_owned() })] {
             let gate = StartBarrier::create(path).unwrap();
             assert!(is_init_process_waiting(path));
-            let said = error.clone();
+            let reported = error.clone();
             let waiting = std::thread::spawn(move || {
                 gate.wait().unwrap();
                 gate.report_exec();
-                said.iter().for_each(|error| gate.report_error(error));
+                reported.iter().for_each(|error| gate.report_error(error));
             });
             assert_eq!(release_barrier(path).unwrap(), error);
             waiting.join().unwrap();

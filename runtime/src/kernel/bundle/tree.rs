@@ -51,15 +51,15 @@ pub(super) struct RootfsBuilder<'a> {
     bundle: &'a Bundle,
     pub(super) root: Root,
     stage: OwnedFd,
-    made: usize,
-    /// File systems that become read-only once everything in them is there.
+    mount_count: usize,
+    /// File systems to remount read-only once they are populated.
     pub(super) read_only_later: Vec<&'a str>,
 }
 
 type Result<T, E = ProcessError> = std::result::Result<T, E>;
 
-fn mount_error(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> ProcessError {
-    move |error| setup_error(&format!("error mounting {what}"), error)
+fn mount_error(subject: impl std::fmt::Display) -> impl FnOnce(io::Error) -> ProcessError {
+    move |error| setup_error(&format!("error mounting {subject}"), error)
 }
 
 /// mount(2), for paths that a container does not control.
@@ -74,16 +74,16 @@ fn mount_trusted_path(
 }
 
 impl<'a> RootfsBuilder<'a> {
-    /// Makes the root of the bundle a mount of its own.
+    /// Turns the bundle's root into a separate mount.
     pub(super) fn prepare_root(bundle: &'a Bundle) -> Result<Self> {
         let (root, stage) = prepare_root(bundle).map_err(mount_error("the root file system"))?;
-        Ok(Self { bundle, root, stage, made: 0, read_only_later: Vec::new() })
+        Ok(Self { bundle, root, stage, mount_count: 0, read_only_later: Vec::new() })
     }
 
     /// Creates one mount. `copied` is the host mount that the caller cloned for it.
-    pub(super) fn add_mount(&mut self, wanted: &'a Mount, copied: Option<&OwnedFd>, cgroups: &Paths) -> Result<()> {
+    pub(super) fn add_mount(&mut self, requested: &'a Mount, copied: Option<&OwnedFd>, cgroups: &Paths) -> Result<()> {
         let placed = || -> io::Result<()> {
-            let source = match &wanted.what {
+            let source = match &requested.source_kind {
                 MountSourceKind::Bind { source, .. } if copied.is_none() => {
                     Some(open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
                 }
@@ -93,43 +93,43 @@ impl<'a> RootfsBuilder<'a> {
                 Some(source) => file_type_of(&fstat(source)?) == SFlag::S_IFDIR,
                 None => true,
             };
-            validate_mount(wanted, source.as_ref().or(copied))?;
+            validate_mount(requested, source.as_ref().or(copied))?;
             let missing = if is_directory { Missing::MakeDirectory } else { Missing::MakeFile };
-            let target = open_mount_target(&self.root, wanted, missing)?;
+            let target = open_mount_target(&self.root, requested, missing)?;
             let stage = self.create_staging_point(is_directory)?;
-            match (&wanted.what, copied, source) {
+            match (&requested.source_kind, copied, source) {
                 (MountSourceKind::Bind { .. }, Some(tree), _) => {
                     mount_api::attach_detached_mount(tree.as_fd(), &CString::new(stage.as_str())?)?;
                 }
                 (MountSourceKind::Bind { .. }, None, Some(source)) => {
                     let mut flags = MsFlags::MS_BIND;
-                    flags.set(MsFlags::MS_REC, wanted.options.bind == Some(true));
+                    flags.set(MsFlags::MS_REC, requested.options.bind == Some(true));
                     mount_trusted_path(Some(&descriptor_path(&source)), &stage, None, flags, "")?;
                 }
                 (MountSourceKind::FileSystem { kind, source }, ..) => {
-                    self.mount_new_file_system(wanted, (kind, source), &target, &stage)?
+                    self.mount_new_file_system(requested, (kind, source), &target, &stage)?
                 }
-                _ => self.mount_own_cgroups(wanted, cgroups, &stage)?,
+                _ => self.mount_own_cgroups(requested, cgroups, &stage)?,
             }
-            apply_mount_options(wanted, &stage)?;
+            apply_mount_options(requested, &stage)?;
             mount_trusted_path(Some(&stage), &descriptor_path(&target), None, MsFlags::MS_MOVE, "")
         };
-        let what = match &wanted.what {
+        let description = match &requested.source_kind {
             MountSourceKind::Bind { source, .. } => source.display().to_string(),
             MountSourceKind::Cgroups => "cgroup".to_owned(),
             MountSourceKind::FileSystem { source, .. } => source.clone(),
         };
-        placed().map_err(mount_error(format!("{what:?} to rootfs at {:?}", wanted.target)))?;
-        self.made += 1;
-        if is_tmpfs(&wanted.what) && wanted.options.flags.contains(MsFlags::MS_RDONLY) {
-            self.read_only_later.push(&wanted.target);
+        placed().map_err(mount_error(format!("{description:?} to rootfs at {:?}", requested.target)))?;
+        self.mount_count += 1;
+        if is_tmpfs(&requested.source_kind) && requested.options.flags.contains(MsFlags::MS_RDONLY) {
+            self.read_only_later.push(&requested.target);
         }
         Ok(())
     }
 
     /// Creates a staging mount point.
     fn create_staging_point(&self, is_directory: bool) -> io::Result<String> {
-        let path = format!("{}/{}", descriptor_path(&self.stage), self.made);
+        let path = format!("{}/{}", descriptor_path(&self.stage), self.mount_count);
         match is_directory {
             true => fs::create_dir(&path)?,
             false => drop(fs::File::create_new(&path)?),
@@ -139,16 +139,16 @@ impl<'a> RootfsBuilder<'a> {
 
     fn mount_new_file_system(
         &self,
-        wanted: &Mount,
+        requested: &Mount,
         (kind, source): (&str, &str),
         target: &OwnedFd,
         stage: &str,
     ) -> io::Result<()> {
-        let mut flags = wanted.options.flags;
-        let mut data = wanted.options.data.clone();
-        if is_tmpfs(&wanted.what) {
+        let mut flags = requested.options.flags;
+        let mut data = requested.options.data.clone();
+        if is_tmpfs(&requested.source_kind) {
             flags.remove(MsFlags::MS_RDONLY);
-            // As the directory that it hides, unless the options say otherwise: the last one counts.
+            // Default to the mode of the covered directory. A `mode=` in the options comes later and wins.
             let mode = fstat(target)?.st_mode & 0o7777;
             data = format!("mode={mode:o}{}{data}", if data.is_empty() { "" } else { "," });
         }
@@ -162,7 +162,7 @@ impl<'a> RootfsBuilder<'a> {
         if kind == "mqueue" && private_ipc && !label.is_empty() && !flags.contains(MsFlags::MS_RDONLY) {
             selinux::set_file_label(Path::new(stage), label)?;
         }
-        if wanted.options.copies_up {
+        if requested.options.copies_up {
             let stage = open(stage, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
             copy_tree::copy_directory_tree(target.as_fd(), stage.as_fd())?;
         }
@@ -170,21 +170,21 @@ impl<'a> RootfsBuilder<'a> {
     }
 
     /// Mounts the container's cgroups: through its cgroup namespace if it has one, otherwise directory by directory.
-    fn mount_own_cgroups(&self, wanted: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
-        let writable = !wanted.options.flags.contains(MsFlags::MS_RDONLY);
+    fn mount_own_cgroups(&self, requested: &Mount, cgroups: &Paths, stage: &str) -> io::Result<()> {
+        let writable = !requested.options.flags.contains(MsFlags::MS_RDONLY);
         let label = self.bundle.file_label();
         if cgroups.version() == 2 || self.bundle.find_namespace(CloneFlags::CLONE_NEWCGROUP).is_some() {
             return mount_cgroups(stage, &cgroups.container_mount_layout(), writable, label).map_err(io::Error::other);
         }
-        let quiet = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        let base_flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount_trusted_path(
             Some("tmpfs"),
             stage,
             Some("tmpfs"),
-            quiet,
+            base_flags,
             &with_selinux_label("mode=755,size=64k", label),
         )?;
-        let mut flags = quiet;
+        let mut flags = base_flags;
         flags.set(MsFlags::MS_RDONLY, !writable);
         for (name, directory) in cgroups.v1_directories() {
             let path = format!("{stage}/{name}");
@@ -199,20 +199,20 @@ impl<'a> RootfsBuilder<'a> {
     }
 }
 
-fn is_tmpfs(what: &MountSourceKind) -> bool {
-    matches!(what, MountSourceKind::FileSystem { kind, .. } if kind == "tmpfs")
+fn is_tmpfs(source_kind: &MountSourceKind) -> bool {
+    matches!(source_kind, MountSourceKind::FileSystem { kind, .. } if kind == "tmpfs")
 }
 
 /// Resolves a mount target. A target in `/proc` must be named directly: no symbolic link can redirect a mount there.
-fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Result<OwnedFd> {
-    let (target, links) = (&wanted.target, symlink_policy(wanted));
+fn open_mount_target(root: &Root, requested: &Mount, missing: Missing) -> io::Result<OwnedFd> {
+    let (target, links) = (&requested.target, symlink_policy(requested));
     let found = if is_allowed_proc_target(target) {
         root.resolve_path(target, links, missing)
     } else {
         resolve_mount_target(root, target, links, missing)
     };
     found.map_err(|error| match error.raw_os_error() {
-        // In runc's words, for which others look.
+        // Use runc's message, which other tools match on.
         Some(libc::ELOOP) if links == Links::Refuse => {
             io::Error::other("it must be mounted on ordinary directory, and that is a symbolic link")
         }
@@ -221,47 +221,46 @@ fn open_mount_target(root: &Root, wanted: &Mount, missing: Missing) -> io::Resul
 }
 
 /// Kernel file systems, which other code relies on, must not be mounted through a symbolic link (CVE-2019-19921).
-fn symlink_policy(wanted: &Mount) -> Links {
-    let is_kernels =
-        matches!(&wanted.what, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
-    if is_kernels || is_proc_root(&wanted.target) { Links::Refuse } else { Links::Follow }
+fn symlink_policy(requested: &Mount) -> Links {
+    let is_kernel_fs = matches!(&requested.source_kind, MountSourceKind::FileSystem { kind, .. } if matches!(kind.as_str(), "proc" | "sysfs"));
+    if is_kernel_fs || is_proc_root(&requested.target) { Links::Refuse } else { Links::Follow }
 }
 
 fn is_proc_root(target: &str) -> bool {
     Path::new(target) == Path::new("/proc")
 }
 
-/// Whether a target is /proc, or what can be replaced below it.
+/// Whether a target is `/proc`, or a file below it that may be mounted over.
 fn is_allowed_proc_target(target: &str) -> bool {
     is_proc_root(target) || OVERRIDABLE_PROC_FILES.iter().any(|allowed| Path::new(target) == Path::new(allowed))
 }
 
 /// Allows only procfs on `/proc`, and below it only mounts over files that describe the host.
-fn validate_mount(wanted: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
-    if is_proc_root(&wanted.target) {
-        let is_proc = match (&wanted.what, source) {
+fn validate_mount(requested: &Mount, source: Option<&OwnedFd>) -> io::Result<()> {
+    if is_proc_root(&requested.target) {
+        let is_proc = match (&requested.source_kind, source) {
             (MountSourceKind::FileSystem { kind, .. }, _) => kind == "proc",
             (_, Some(source)) => fstatfs(source)?.filesystem_type() == PROC_SUPER_MAGIC,
             _ => false,
         };
         return if is_proc { Ok(()) } else { Err(io::Error::other("only a proc file system can be mounted there")) };
     }
-    if is_allowed_proc_target(&wanted.target) {
+    if is_allowed_proc_target(&requested.target) {
         Ok(())
     } else {
-        validate_mount_target(&wanted.target).map_err(io::Error::other)
+        validate_mount_target(&requested.target).map_err(io::Error::other)
     }
 }
 
 /// Applies the flags, attributes and propagation that can only be set on an existing mount.
-fn apply_mount_options(wanted: &Mount, stage: &str) -> io::Result<()> {
-    let options = &wanted.options;
-    if matches!(wanted.what, MountSourceKind::Bind { .. }) && !options.flags.is_empty() {
+fn apply_mount_options(requested: &Mount, stage: &str) -> io::Result<()> {
+    let options = &requested.options;
+    if matches!(requested.source_kind, MountSourceKind::Bind { .. }) && !options.flags.is_empty() {
         remount_with_flags(stage, options.flags, false).map_err(io::Error::other)?;
     }
-    if options.below != (0, 0) {
+    if options.recursive_attrs != (0, 0) {
         let mount = open(stage, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-        mount_api::set_attributes(mount.as_fd(), true, options.below, None)?;
+        mount_api::set_attributes(mount.as_fd(), true, options.recursive_attrs, None)?;
     }
     options.propagation.iter().try_for_each(|flags| mount_trusted_path(None, stage, None, *flags, ""))
 }
@@ -271,31 +270,31 @@ fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
     let rootfs = &bundle.rootfs;
     let path = rootfs.to_str().ok_or(io::ErrorKind::InvalidInput)?;
     let change = |path: &str, flags: MsFlags| mount_trusted_path(None, path, None, flags, "");
-    // What cannot be bound would not even be the new root: that comes once it is.
+    // An unbindable mount could not become the new root, so that flag is applied after the pivot.
     let propagation = bundle.propagation.filter(|flags| !flags.contains(MsFlags::MS_UNBINDABLE));
     change("/", propagation.unwrap_or(MsFlags::MS_SLAVE | MsFlags::MS_REC))?;
     if let Some(parent) = find_shared_parent_mount(rootfs) {
-        // What is mounted here is not for the host, and the kernel wants it so for the new root.
+        // Mounts made here must not propagate to the host, and the kernel requires a private parent for the new root.
         change(&parent, MsFlags::MS_PRIVATE)?;
     }
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let original = open(rootfs, flags, Mode::empty())?;
     mount_trusted_path(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), "mode=700")?;
-    // Not to come along with what is bound.
+    // Keep the staging tmpfs out of recursive bind mounts.
     change(path, MsFlags::MS_UNBINDABLE)?;
     let base = open(rootfs, flags, Mode::empty())?;
-    let below = |name: &str| format!("{}/{name}", descriptor_path(&base));
-    fs::create_dir(below("root"))?;
-    fs::create_dir(below("stage"))?;
+    let path_in_base = |name: &str| format!("{}/{name}", descriptor_path(&base));
+    fs::create_dir(path_in_base("root"))?;
+    fs::create_dir(path_in_base("stage"))?;
     mount_trusted_path(
         Some(&descriptor_path(&original)),
-        &below("root"),
+        &path_in_base("root"),
         None,
         MsFlags::MS_BIND | MsFlags::MS_REC,
         "",
     )?;
-    mount_trusted_path(Some(&below("root")), path, None, MsFlags::MS_MOVE, "")?;
-    Ok((Root::open(rootfs)?, open(below("stage").as_str(), flags, Mode::empty())?))
+    mount_trusted_path(Some(&path_in_base("root")), path, None, MsFlags::MS_MOVE, "")?;
+    Ok((Root::open(rootfs)?, open(path_in_base("stage").as_str(), flags, Mode::empty())?))
 }
 
 /// The mount point of the file system containing a path, if that mount has shared propagation.
@@ -306,7 +305,7 @@ fn find_shared_parent_mount(path: &Path) -> Option<String> {
         let shared = fields.iter().skip(6).take_while(|field| **field != "-").any(|field| field.starts_with("shared:"));
         Some((unescape_mount_path(fields.get(4)?), shared))
     });
-    // Of several on top of each other, the last is the one that is seen.
+    // Of several mounts stacked on one point, the last is the visible one.
     let (mount_point, shared) = mounts
         .filter(|(point, _)| path.starts_with(point))
         .max_by_key(|(point, _)| Path::new(point).components().count())?;
@@ -321,13 +320,13 @@ pub(super) fn enter_rootfs(bundle: &Bundle) -> Result<()> {
         .map_err(|error| setup_error("cannot enter the root file system", error))
 }
 
-/// Moves this process and its finished rootfs into a shared mount namespace, attaching the rootfs at `place`.
-pub(super) fn attach_to_shared_namespace(place: &Path, namespace: &OwnedFd) -> Result<()> {
+/// Moves this process and its finished rootfs into a shared mount namespace, attaching the rootfs at `mount_point`.
+pub(super) fn attach_to_shared_namespace(mount_point: &Path, namespace: &OwnedFd) -> Result<()> {
     let move_over = || -> io::Result<()> {
         let root = mount_api::clone_tree(c"/", true)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
-        mount_api::attach_detached_mount(root.as_fd(), &CString::new(place.as_os_str().as_bytes())?)?;
-        chdir(place)?;
+        mount_api::attach_detached_mount(root.as_fd(), &CString::new(mount_point.as_os_str().as_bytes())?)?;
+        chdir(mount_point)?;
         chroot(".")?;
         Ok(chdir("/")?)
     };
@@ -349,7 +348,7 @@ fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let (old, new) = (open("/", flags, Mode::empty())?, open(rootfs, flags, Mode::empty())?);
     fchdir(&new)?;
-    // The old root comes to lie on top of the new one, from where it is taken away.
+    // This stacks the old root on top of the new one, from where it is then unmounted.
     pivot_root(".", ".")?;
     fchdir(&old)?;
     mount_trusted_path(None, ".", None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;

@@ -30,7 +30,7 @@ pub(crate) struct IdMaps {
 pub(crate) enum Ids {
     /// Explicit mappings.
     Maps(IdMaps),
-    /// Those of the user namespace at this path.
+    /// The ID mappings of the user namespace at this path.
     At(PathBuf),
 }
 
@@ -59,18 +59,18 @@ fn format_id_map(ranges: &[Range]) -> String {
 /// Creates a namespace, named as in `/proc/PID/ns`, in a child that exits once it is opened. `maps`, if given, are the
 /// mappings of the user namespace that the child also creates.
 ///
-/// The process only makes system calls, so that the caller may have any number of threads.
+/// Creates a namespace in a forked child. The child only makes system calls, so the caller may be multi-threaded.
 pub(crate) fn create_namespace_in_child(
     name: &str,
     maps: Option<&IdMaps>,
-    make: impl FnOnce() -> nix::Result<()>,
+    create: impl FnOnce() -> nix::Result<()>,
 ) -> io::Result<OwnedFd> {
     let (channel, far_end) = status::create_status_channel()?;
     let pid = match sys::fork()? {
         Fork::Child => {
             drop(channel);
-            if make().is_ok() && write(&far_end, b"1").is_ok() {
-                // Nothing comes: it waits for the other end to be closed.
+            if create().is_ok() && write(&far_end, b"1").is_ok() {
+                // No byte is ever sent: the child waits for the other end to be closed.
                 wait_for_byte(far_end.as_fd()).ok();
             }
             sys::exit_now(0)
@@ -83,7 +83,7 @@ pub(crate) fn create_namespace_in_child(
         let path = format!("/proc/{pid}/ns/{name}");
         Ok(open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?)
     });
-    // The end of the channel would not do: another process of the caller's may have a copy of it.
+    // Closing the channel is not enough: another child of the caller may hold a copy of the descriptor.
     kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
     waitpid(Pid::from_raw(pid), None)?;
     opened
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_written_as_the_kernel_reads_them() {
+    fn id_map_ranges_are_written_in_kernel_format() {
         assert_eq!(format_id_map(&[[0, 100_000, 1], [1, 200_000, 65_535]]), "0 100000 1\n1 200000 65535\n");
     }
 }

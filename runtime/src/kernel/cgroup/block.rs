@@ -6,7 +6,7 @@ use super::devices::stat_device_node;
 use super::{Device, KernelError, Paths, Result, write_cgroup_file};
 use crate::kernel::config::{BlockLimit, BlockLimitKind};
 
-/// Version 2's file for weights, of all devices and of single ones.
+/// The cgroup v2 file for both default and per-device weights.
 const V2_WEIGHT_FILE: &str = "io.weight";
 const NO_WEIGHTS: &str = "the kernel does not support block I/O weights: discarded";
 
@@ -81,7 +81,7 @@ fn find_weight_file(directory: &Path, of_device: bool) -> Option<&'static str> {
     legacy.into_iter().chain([V2_WEIGHT_FILE]).find(|name| directory.join(name).exists())
 }
 
-/// Version 1's weight (10 to 1000) as version 2's (1 to 10000).
+/// Converts a cgroup v1 weight (10 to 1000) to v2 (1 to 10000).
 pub(super) fn to_v2_weight(weight: u64) -> u64 {
     1 + weight.saturating_sub(10) * 9999 / 990
 }
@@ -100,12 +100,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_are_spread_over_the_whole_range() {
+    fn blkio_weight_maps_to_full_cgroup_v2_range() {
         assert_eq!([10, 500, 1000].map(to_v2_weight), [1, 4950, 10_000]);
     }
 
     #[test]
-    fn only_block_devices_are_limited() {
+    fn blkio_limit_rejects_paths_that_are_not_block_devices() {
         let refused =
             |path: &str| device_number(Path::new(path)).err().map(|error| error.to_string()).unwrap_or_default();
         assert!(refused("/dev/null").ends_with("/dev/null is not a block device"));

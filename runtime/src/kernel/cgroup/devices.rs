@@ -9,8 +9,8 @@ use super::{Device, KernelError, Paths, Result, cgroup_error, write_cgroup_file,
 use crate::kernel::sys::bpf::{Instruction, attach_device_program, load_device_program};
 use crate::kernel::walk::file_type_of;
 
-/// What every container may use, as Docker has it: making nodes of any kind, and reading and
-/// writing null, zero, full, random, urandom, tty, console, ptmx and terminals.
+/// Docker's default rules for every container: mknod of any device, and read and write access to null, zero, full, random, urandom, tty,
+/// console, ptmx and terminals.
 const DEFAULT_RULES: [&str; 11] = [
     "c *:* m",
     "b *:* m",
@@ -29,7 +29,7 @@ const DEFAULT_RULES: [&str; 11] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) allow: bool,
-    /// `b` or `c`; `a` for all, whatever the rest says.
+    /// `b` or `c`; `a` matches all devices, regardless of the other fields.
     pub(crate) kind: char,
     pub(crate) major: Option<u32>,
     pub(crate) minor: Option<u32>,
@@ -39,8 +39,8 @@ pub(crate) struct Rule {
 impl Rule {
     fn parse(text: &str) -> Result<Self> {
         let bad = || KernelError::Config(format!("invalid device cgroup rule format: {text:?}"));
-        let mut words = text.split_whitespace();
-        let kind = match words.next() {
+        let mut fields = text.split_whitespace();
+        let kind = match fields.next() {
             Some("a") => 'a',
             Some("b") => 'b',
             Some("c") => 'c',
@@ -50,10 +50,10 @@ impl Rule {
             "*" => Ok(None),
             number => number.parse().map(Some).map_err(|_| bad()),
         };
-        let (major, minor) = words.next().and_then(|word| word.split_once(':')).ok_or_else(bad)?;
-        let access = words.next().ok_or_else(bad)?.to_owned();
-        let known = !access.is_empty() && access.chars().all(|letter| "rwm".contains(letter));
-        if !known || words.next().is_some() {
+        let (major, minor) = fields.next().and_then(|field| field.split_once(':')).ok_or_else(bad)?;
+        let access = fields.next().ok_or_else(bad)?.to_owned();
+        let is_valid = !access.is_empty() && access.chars().all(|letter| "rwm".contains(letter));
+        if !is_valid || fields.next().is_some() {
             return Err(bad());
         }
         Ok(Self { allow: true, kind, major: number(major)?, minor: number(minor)?, access })
@@ -61,15 +61,18 @@ impl Rule {
 
     /// Whether this rule matches every device that the other one does.
     fn covers(&self, other: &Self) -> bool {
-        let covers = |own: Option<u32>, other: Option<u32>| own.is_none() || own == other;
+        let covers = |this: Option<u32>, other: Option<u32>| this.is_none() || this == other;
         self.kind == other.kind && covers(self.major, other.major) && covers(self.minor, other.minor)
     }
 
     /// Whether the rules have a device and an access type in common.
     fn overlaps(&self, other: &Self) -> bool {
-        let meets = |own: Option<u32>, other: Option<u32>| own.is_none() || other.is_none() || own == other;
+        let intersects = |this: Option<u32>, other: Option<u32>| this.is_none() || other.is_none() || this == other;
         let has_same_access = self.access.chars().any(|letter| other.access.contains(letter));
-        has_same_access && self.kind == other.kind && meets(self.major, other.major) && meets(self.minor, other.minor)
+        has_same_access
+            && self.kind == other.kind
+            && intersects(self.major, other.major)
+            && intersects(self.minor, other.minor)
     }
 
     fn to_cgroup_line(&self) -> String {
@@ -78,14 +81,14 @@ impl Rule {
     }
 }
 
-/// What every container may use.
+/// The device rules that every container gets.
 pub(crate) fn default_rules() -> Result<Vec<Rule>> {
     DEFAULT_RULES.into_iter().map(Rule::parse).collect()
 }
 
-fn build_device_rules(devices: &[Device], more: &[String]) -> Result<Vec<Rule>> {
+fn build_device_rules(devices: &[Device], extra_rules: &[String]) -> Result<Vec<Rule>> {
     let mut rules = default_rules()?;
-    for text in more {
+    for text in extra_rules {
         rules.push(Rule::parse(text)?);
     }
     for device in devices {
@@ -114,7 +117,7 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
 }
 
-/// Looks at a device node of the host.
+/// Stats a device node of the host.
 pub(crate) fn stat_device_node(device: &Device) -> Result<Node> {
     let status = stat(&device.source)
         .map_err(|error| KernelError::MountSource { path: device.source.clone(), source: error.into() })?;
@@ -136,8 +139,8 @@ pub(crate) fn stat_device_node(device: &Device) -> Result<Node> {
 }
 
 /// Allows the default devices and those given, and nothing else.
-pub(super) fn restrict_to_devices(paths: &Paths, devices: &[Device], more: &[String]) -> Result<()> {
-    enforce_device_rules(paths, &build_device_rules(devices, more)?)
+pub(super) fn restrict_to_devices(paths: &Paths, devices: &[Device], extra_rules: &[String]) -> Result<()> {
+    enforce_device_rules(paths, &build_device_rules(devices, extra_rules)?)
 }
 
 /// Allows what the rules allow, and nothing else.
@@ -206,7 +209,7 @@ impl V1DeviceList {
     }
 }
 
-// Registers of the program below.
+// Registers of the eBPF program.
 const RESULT: u8 = 0;
 const CONTEXT: u8 = 1;
 const KIND: u8 = 2;
@@ -228,7 +231,7 @@ fn bpf_instruction(code: u8, destination: u8, source: u8, offset: i16, operand: 
     Instruction { code, registers: destination | (source << 4), offset, operand }
 }
 
-/// Compares the access with each rule, the last one first: the first that it meets decides. 1 allows, 0 denies.
+/// Compiles a program that checks the rules from last to first; the first match decides. It returns 1 to allow, 0 to deny.
 fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
     let mut program = vec![
         // struct bpf_cgroup_dev_ctx: access and kind in one word, major, minor.
@@ -246,13 +249,13 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
             'c' => checks.push(bpf_instruction(JUMP_UNEQUAL, KIND, 0, 0, 2)),
             _ => {}
         }
-        let named = [('m', 1), ('r', 2), ('w', 4)]
+        let access_mask = [('m', 1), ('r', 2), ('w', 4)]
             .iter()
             .filter(|(letter, _)| rule.access.contains(*letter))
             .fold(0, |bits, (_, bit)| bits | bit);
-        if named != 7 {
-            // Allowed is what asks for nothing else, denied what asks for any of it.
-            let (bits, leave) = if rule.allow { (7 & !named, JUMP_UNEQUAL) } else { (named, JUMP_EQUAL) };
+        if access_mask != 7 {
+            // An allow rule matches if no other access is requested; a deny rule matches if any of its access bits is.
+            let (bits, leave) = if rule.allow { (7 & !access_mask, JUMP_UNEQUAL) } else { (access_mask, JUMP_EQUAL) };
             checks.push(bpf_instruction(COPY, CONTEXT, ACCESS, 0, 0));
             checks.push(bpf_instruction(AND, CONTEXT, 0, 0, bits));
             checks.push(bpf_instruction(leave, CONTEXT, 0, 0, 0));
@@ -263,7 +266,7 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
         if let Some(minor) = rule.minor {
             checks.push(bpf_instruction(JUMP_UNEQUAL, MINOR, 0, 0, minor as i32));
         }
-        // Behind the checks: two instructions that decide. Then comes the next rule.
+        // Two verdict instructions follow the checks; a failed check jumps past them to the next rule.
         let length = checks.len();
         for (index, check) in checks.iter_mut().enumerate() {
             if matches!(check.code, JUMP_EQUAL | JUMP_UNEQUAL) {
@@ -273,7 +276,7 @@ fn compile_bpf(rules: &[Rule]) -> Vec<Instruction> {
         program.extend(checks);
         program.extend([bpf_instruction(SET, RESULT, 0, 0, rule.allow.into()), bpf_instruction(EXIT, 0, 0, 0, 0)]);
         if length == 0 {
-            // It always decides, and the kernel refuses what cannot be reached.
+            // This rule always matches, and the verifier rejects unreachable instructions.
             return program;
         }
     }
@@ -312,16 +315,16 @@ mod tests {
     }
 
     #[test]
-    fn the_program_decides_as_the_rules_say() {
+    fn device_bpf_program_enforces_the_rules() {
         let rules = build_device_rules(&[], &["b 8:* r".to_owned()]).unwrap();
         let (block, character) = (1, 2);
-        let (make, read, write) = (1, 2, 4);
+        let (mknod, read, write) = (1, 2, 4);
         assert!(allows(&rules, character, read | write, 1, 3));
-        assert!(allows(&rules, character, make, 10, 200));
+        assert!(allows(&rules, character, mknod, 10, 200));
         assert!(!allows(&rules, character, read, 10, 200));
         assert!(allows(&rules, character, read | write, 136, 7));
-        assert!(allows(&rules, block, make, 7, 0));
-        assert!(!allows(&rules, block, make | read, 7, 0));
+        assert!(allows(&rules, block, mknod, 7, 0));
+        assert!(!allows(&rules, block, mknod | read, 7, 0));
         assert!(allows(&rules, block, read, 8, 1));
         assert!(!allows(&rules, block, write, 8, 1));
         assert!(!allows(&rules, character, read, 1, 1));
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_rule_that_is_met_decides() {
+    fn last_matching_device_rule_wins() {
         let rule = |allow, text: &str| Rule { allow, ..Rule::parse(text).unwrap() };
         let rules = [rule(true, "a *:* rwm"), rule(false, "c 10:* w"), rule(true, "c 10:200 rwm")];
         let (block, character) = (1, 2);
@@ -344,28 +347,28 @@ mod tests {
     }
 
     #[test]
-    fn version_1_takes_back_what_it_can() {
+    fn cgroup_v1_device_list_applies_or_rejects_overriding_rules() {
         let rule = |allow, text: &str| Rule { allow, ..Rule::parse(text).unwrap() };
         let (allow, deny) = (|text: &str| rule(true, text), |text: &str| rule(false, text));
-        let left = |rules: &[Rule]| {
+        let resolve = |rules: &[Rule]| {
             let list = V1DeviceList::from_rules(rules).map_err(|error| error.to_string())?;
             let exceptions: Vec<String> = list.exceptions.iter().map(Rule::to_cgroup_line).collect();
             Ok::<_, String>((list.allows_others, exceptions.join(", ")))
         };
         let nothing = deny("a *:* rwm");
         let few = [nothing.clone(), allow("c 1:3 rwm"), allow("c 1:5 rw"), allow("b 1:3 r"), deny("c 1:* rm")];
-        assert_eq!(left(&few), Ok((false, "c 1:3 w, c 1:5 w, b 1:3 r".to_owned())));
+        assert_eq!(resolve(&few), Ok((false, "c 1:3 w, c 1:5 w, b 1:3 r".to_owned())));
         let many = [nothing, allow("a *:* rwm"), deny("c 10:229 rwm"), deny("b 8:* w"), allow("b 8:* rwm")];
-        assert_eq!(left(&many), Ok((true, "c 10:229 rwm".to_owned())));
-        // The kernel would say yes, and leave it as it was.
-        let error = left(&[allow("c *:* rwm"), deny("c 1:1 rwm")]).unwrap_err();
+        assert_eq!(resolve(&many), Ok((true, "c 10:229 rwm".to_owned())));
+        // The kernel would accept this rule but silently change nothing.
+        let error = resolve(&[allow("c *:* rwm"), deny("c 1:1 rwm")]).unwrap_err();
         assert!(error.contains("\"c 1:1 rwm\" from \"c *:* rwm\""), "{error}");
-        assert!(left(&[allow("c *:* m"), deny("c 1:1 rw"), deny("b 1:1 m")]).is_ok());
-        assert_eq!(left(&default_rules().unwrap()).unwrap().1.split(", ").count(), DEFAULT_RULES.len());
+        assert!(resolve(&[allow("c *:* m"), deny("c 1:1 rw"), deny("b 1:1 m")]).is_ok());
+        assert_eq!(resolve(&default_rules().unwrap()).unwrap().1.split(", ").count(), DEFAULT_RULES.len());
     }
 
     #[test]
-    fn rules_are_checked() {
+    fn malformed_device_rules_are_rejected() {
         assert_eq!(Rule::parse("c 1:* rw").unwrap().to_cgroup_line(), "c 1:* rw");
         for bad in ["", "x 1:1 r", "c 1 r", "c 1:1", "c 1:1 x", "c 1:1 r r", "c -1:1 r"] {
             assert!(Rule::parse(bad).is_err(), "{bad:?}");

@@ -14,7 +14,7 @@ pub(super) const ROOT: &str = "/sys/fs/cgroup";
 /// The read size for the mount table, in bytes.
 const PAGE: usize = 4096;
 
-/// The controllers of version 1, in the order in which their combinations are named.
+/// The cgroup v1 controllers, in the order used to name their combinations.
 const V1_CONTROLLERS: [&str; 14] = [
     "cpu",
     "cpuacct",
@@ -37,11 +37,11 @@ const V1_CONTROLLERS: [&str; 14] = [
 pub(crate) struct Hierarchy {
     /// Its root directory, as this process reaches it.
     pub(crate) base: PathBuf,
-    /// Version 2.
+    /// Whether this is the cgroup v2 hierarchy.
     pub(crate) unified: bool,
     /// Controllers that are set in it; none for a named hierarchy.
     pub(crate) controllers: Vec<String>,
-    /// Name of a hierarchy of version 1 without controllers.
+    /// The name of a cgroup v1 hierarchy without controllers.
     pub(crate) name: Option<String>,
     /// Containers need not join it, since nothing manages processes by it: a v2 hierarchy alongside v1 ones, with this
     /// process in its root. Joining it is slow.
@@ -50,7 +50,7 @@ pub(crate) struct Hierarchy {
     directory: String,
 }
 
-/// A hierarchy of version 1 as it is mounted inside a container.
+/// A cgroup v1 hierarchy as it is mounted inside a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LegacyHierarchy {
     /// Directory below /sys/fs/cgroup.
@@ -62,9 +62,9 @@ pub(crate) struct LegacyHierarchy {
 /// What is mounted on /sys/fs/cgroup inside a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Layout {
-    /// Version 2.
+    /// Cgroup v2.
     Unified,
-    /// Version 1.
+    /// Cgroup v1.
     Legacy(Vec<LegacyHierarchy>),
 }
 
@@ -88,14 +88,14 @@ pub(super) static CACHED_HIERARCHIES: OnceLock<Vec<Hierarchy>> = OnceLock::new()
 /// All hierarchies of this host; in rootless mode only the delegated part, which is often empty. May move this process
 /// into a delegated scope.
 pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
-    if let Some(known) = CACHED_HIERARCHIES.get() {
-        return Ok(known.clone());
+    if let Some(cached) = CACHED_HIERARCHIES.get() {
+        return Ok(cached.clone());
     }
     let mut found = read_mounted_hierarchies()?;
-    let own = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let read_membership = || fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_users = in_user_namespace();
     if is_users {
-        found = rootless_hierarchies(found, own);
+        found = rootless_hierarchies(found, read_membership);
     }
     for hierarchy in found.iter_mut().filter(|hierarchy| hierarchy.unified) {
         let path = hierarchy.base.join("cgroup.controllers");
@@ -106,7 +106,7 @@ pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
         return Err(KernelError::NoCgroup);
     }
     if found.iter().any(|hierarchy| !hierarchy.unified && !hierarchy.controllers.is_empty()) {
-        let unmanaged = own().lines().any(|line| line == "0::/");
+        let unmanaged = read_membership().lines().any(|line| line == "0::/");
         for hierarchy in found.iter_mut().filter(|hierarchy| hierarchy.unified) {
             hierarchy.optional = unmanaged;
         }
@@ -117,38 +117,46 @@ pub(crate) fn discover_hierarchies() -> Result<Vec<Hierarchy>> {
 /// The hierarchies visible to this process.
 pub(super) fn read_mounted_hierarchies() -> Result<Vec<Hierarchy>> {
     let table = Path::new("/proc/self/mountinfo");
-    // One line for each that the kernel has.
-    let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |own| own.lines().count());
+    // `/proc/self/cgroup` has one line per hierarchy.
+    let all = fs::read_to_string("/proc/self/cgroup").map_or(usize::MAX, |membership| membership.lines().count());
     let read = fs::File::open(table).and_then(|file| read_hierarchies(BufReader::with_capacity(PAGE, file), all));
     read.map_err(cgroup_error("look for", table))
 }
 
 /// The part of the host's hierarchies that is delegated to a rootless user. If there is none, the user's systemd may
 /// provide a scope that has one.
-fn rootless_hierarchies(found: Vec<Hierarchy>, own: impl Fn() -> String) -> Vec<Hierarchy> {
+fn rootless_hierarchies(found: Vec<Hierarchy>, read_membership: impl Fn() -> String) -> Vec<Hierarchy> {
     /// A second caller finds the process already moved by the first.
     static MOVED: Mutex<()> = Mutex::new(());
     let _moved = MOVED.lock().unwrap_or_else(PoisonError::into_inner);
-    let part = |found| find_delegated_subtree(found, &own(), |procs| access(procs, AccessFlags::W_OK).is_ok());
-    let here = part(found.clone());
-    if !here.is_empty() || !matches!(found.as_slice(), [Hierarchy { unified: true, .. }]) {
-        return here;
+    let part =
+        |found| find_delegated_subtree(found, &read_membership(), |procs| access(procs, AccessFlags::W_OK).is_ok());
+    let delegated = part(found.clone());
+    if !delegated.is_empty() || !matches!(found.as_slice(), [Hierarchy { unified: true, .. }]) {
+        return delegated;
     }
     match systemd::enter_users_scope() {
         Ok(()) => part(found),
         Err(failure) => {
             tracing::debug!(%failure, "no cgroups are delegated to the user");
-            here
+            delegated
         }
     }
 }
 
 /// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. Its root is the
-/// topmost writable cgroup above this process's `own`: processes cannot be moved through cgroups of other users.
-fn find_delegated_subtree(mut found: Vec<Hierarchy>, own: &str, is_writable: impl Fn(&Path) -> bool) -> Vec<Hierarchy> {
-    let own = own.lines().find_map(|line| line.strip_prefix("0::/")).filter(|own| !own.contains(".."));
-    let ([Hierarchy { unified: true, base, .. }], Some(own)) = (found.as_mut_slice(), own) else { return Vec::new() };
-    let inner = base.join(own);
+/// topmost writable cgroup above this process's `membership`: processes cannot be moved through cgroups of other users.
+fn find_delegated_subtree(
+    mut found: Vec<Hierarchy>,
+    membership: &str,
+    is_writable: impl Fn(&Path) -> bool,
+) -> Vec<Hierarchy> {
+    let membership =
+        membership.lines().find_map(|line| line.strip_prefix("0::/")).filter(|membership| !membership.contains(".."));
+    let ([Hierarchy { unified: true, base, .. }], Some(membership)) = (found.as_mut_slice(), membership) else {
+        return Vec::new();
+    };
+    let inner = base.join(membership);
     let ancestors = inner.ancestors().take_while(|path| path.starts_with(&*base));
     let Some(top) = ancestors.take_while(|path| is_writable(&path.join("cgroup.procs"))).last() else {
         return Vec::new();
@@ -163,12 +171,12 @@ fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy
     let mut found: Vec<Hierarchy> = Vec::new();
     for line in table.split(b'\n') {
         let Some(hierarchy) = parse_mountinfo_line(&String::from_utf8_lossy(&line?)) else { continue };
-        let same = |other: &Hierarchy| {
+        let is_duplicate = |other: &Hierarchy| {
             other.unified == hierarchy.unified
                 && other.controllers == hierarchy.controllers
                 && other.name == hierarchy.name
         };
-        if !found.iter().any(same) {
+        if !found.iter().any(is_duplicate) {
             found.push(hierarchy);
         }
         if found.len() == all {
@@ -178,18 +186,18 @@ fn read_hierarchies(table: impl BufRead, all: usize) -> io::Result<Vec<Hierarchy
     Ok(found)
 }
 
-/// The hierarchy that a line of proc_pid_mountinfo(5) is about.
+/// Parses a line of proc_pid_mountinfo(5) into a hierarchy.
 fn parse_mountinfo_line(line: &str) -> Option<Hierarchy> {
-    let (front, back) = line.split_once(" - ")?;
-    let mut back = back.split(' ');
-    let kind = back.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
-    let base = PathBuf::from(unescape_mount_path(front.split(' ').nth(4)?));
-    let options: Vec<&str> = back.nth(1).unwrap_or_default().split(',').collect();
-    let known = V1_CONTROLLERS.iter().filter(|known| options.contains(known));
+    let (mount_fields, fs_fields) = line.split_once(" - ")?;
+    let mut fs_fields = fs_fields.split(' ');
+    let kind = fs_fields.next().filter(|kind| matches!(*kind, "cgroup" | "cgroup2"))?;
+    let base = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
+    let options: Vec<&str> = fs_fields.nth(1).unwrap_or_default().split(',').collect();
+    let supported = V1_CONTROLLERS.iter().filter(|supported| options.contains(supported));
     base.starts_with(ROOT).then(|| Hierarchy {
         unified: kind == "cgroup2",
         optional: false,
-        controllers: known.map(|known| (*known).to_owned()).collect(),
+        controllers: supported.map(|supported| (*supported).to_owned()).collect(),
         name: options.iter().find_map(|option| option.strip_prefix("name=")).map(str::to_owned),
         directory: base.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
         base,
@@ -210,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_not_read_beyond_the_last_hierarchy() {
-        let (whole, table) = (parse(LEGACY), format!("{LEGACY}\n9 1 0:4 net:[1] /run/a rw - nsfs nsfs rw\n"));
+    fn mountinfo_is_not_read_past_the_last_cgroup_hierarchy() {
+        let (expected, table) = (parse(LEGACY), format!("{LEGACY}\n9 1 0:4 net:[1] /run/a rw - nsfs nsfs rw\n"));
         let mut rest = table.as_bytes();
-        assert_eq!(read_hierarchies(&mut rest, whole.len()).unwrap_or_default(), whole);
+        assert_eq!(read_hierarchies(&mut rest, expected.len()).unwrap_or_default(), expected);
         assert!(rest.ends_with(b"nsfs rw\n"));
     }
 
@@ -228,7 +236,7 @@ mod tests {
 ";
 
     #[test]
-    fn controllers_mounted_together_are_one_hierarchy() {
+    fn comounted_cgroup_controllers_form_one_hierarchy() {
         let found = parse(LEGACY);
         let inside: Vec<_> = found.iter().filter_map(Hierarchy::to_v1_mount).collect();
         let expected = |directory: &str, options: &str| LegacyHierarchy {
@@ -247,23 +255,23 @@ mod tests {
     }
 
     #[test]
-    fn a_user_has_what_was_handed_to_him_of_version_2() {
+    fn rootless_user_gets_the_delegated_cgroup_v2_subtree() {
         let unified = "25 30 0:23 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
-        let top = |table: &str, own: &str, users: &str| {
-            let found = find_delegated_subtree(parse(table), own, |procs| procs.starts_with(users));
+        let top = |table: &str, membership: &str, users: &str| {
+            let found = find_delegated_subtree(parse(table), membership, |procs| procs.starts_with(users));
             found.into_iter().next().map(|hierarchy| hierarchy.base)
         };
         let manager = "/sys/fs/cgroup/user.slice/user@7.service";
-        let own = "0::/user.slice/user@7.service/app.slice/terminal.scope\n";
-        assert_eq!(top(unified, own, manager), Some(PathBuf::from(manager)));
+        let membership = "0::/user.slice/user@7.service/app.slice/terminal.scope\n";
+        assert_eq!(top(unified, membership, manager), Some(PathBuf::from(manager)));
         // Logged in at a terminal or over the network, the user is outside it.
         assert_eq!(top(unified, "0::/user.slice/session-3.scope\n", manager), None);
         assert_eq!(top(unified, "0::/../other\n", ""), None);
-        assert_eq!(top(LEGACY, own, ""), None);
+        assert_eq!(top(LEGACY, membership, ""), None);
     }
 
     #[test]
-    fn escapes_in_mount_points_are_undone() {
+    fn octal_escapes_in_mount_points_are_decoded() {
         assert_eq!(unescape_mount_path("/a\\040b\\134c"), "/a b\\c");
         assert_eq!(unescape_mount_path("/trailing\\04"), "/trailing\\04");
     }

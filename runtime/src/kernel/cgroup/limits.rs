@@ -16,7 +16,7 @@ pub(super) fn apply_resource_limits(paths: &Paths, limits: &CgroupLimits, warnin
     block::apply_block_io_limits(paths, limits.blkio_weight, &limits.block_devices, warnings)
 }
 
-/// Memory plus swap: as docker, twice the memory when only that is given.
+/// The memory plus swap limit. As in Docker, it defaults to twice the memory limit.
 pub(super) fn memory_plus_swap_limit(limits: &CgroupLimits) -> Option<i64> {
     match (limits.memory_swap, limits.memory) {
         (Some(swap), _) if swap != 0 => Some(swap),
@@ -58,7 +58,7 @@ fn apply_v1_memory_limits(directory: &Path, limits: &CgroupLimits, warnings: &mu
         if swap.is_none() && limits.memory_swap.is_some_and(|swap| swap != 0 && swap != -1) {
             warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
         }
-        // Memory may never be above memory plus swap, not even in between.
+        // Order the writes so that the memory limit never exceeds memory plus swap, even temporarily.
         let grows = swap.is_some_and(|swap| {
             let now: u64 = read_number(&both);
             swap < 0 || swap as u64 > now
@@ -118,7 +118,7 @@ fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<Stri
     }
     let unknown =
         [("oom-kill-disable", limits.oom_kill_disable), ("memory-swappiness", limits.memory_swappiness.is_some())];
-    for (flag, _) in unknown.into_iter().filter(|(_, asked)| *asked) {
+    for (flag, _) in unknown.into_iter().filter(|(_, is_set)| *is_set) {
         warnings.push(format!("cgroup version 2 does not support --{flag}: discarded"));
     }
     if limits.cpu_quota.is_some() || limits.cpu_period.is_some() {
@@ -165,32 +165,32 @@ pub(super) fn inherit_cpuset(directory: &Path) -> Result<()> {
         return Ok(());
     };
     for file in ["cpuset.cpus", "cpuset.mems"] {
-        let own = directory.join(file);
-        let current = fs::read_to_string(&own).map_err(cgroup_error("read", &own))?;
+        let child_file = directory.join(file);
+        let current = fs::read_to_string(&child_file).map_err(cgroup_error("read", &child_file))?;
         if current.trim().is_empty() {
-            let above = parent.join(file);
-            let value = fs::read_to_string(&above).map_err(cgroup_error("read", &above))?;
-            write_cgroup_file(&own, value.trim())?;
+            let parent_file = parent.join(file);
+            let value = fs::read_to_string(&parent_file).map_err(cgroup_error("read", &parent_file))?;
+            write_cgroup_file(&child_file, value.trim())?;
         }
     }
     Ok(())
 }
 
-/// Version 2: lets the children of `directory` use the controllers.
+/// Cgroup v2: enables the controllers for the children of `directory`.
 ///
-/// A cgroup with processes of its own cannot do that, except for the host's root. In a container,
-/// where the root of the name space is an ordinary cgroup, its processes are moved to a leaf.
+/// A cgroup that contains processes cannot do that, except for the host's root. In a container, where the namespace's root is an ordinary
+/// cgroup, its processes are moved to a leaf.
 pub(super) fn enable_subtree_controllers(directory: &Path, controllers: &[String], is_root: bool) -> Result<()> {
     let file = directory.join("cgroup.subtree_control");
-    let handed_on = fs::read_to_string(&file).map_err(cgroup_error("read", &file))?;
-    let own_path = directory.join("cgroup.controllers");
-    let own = fs::read_to_string(&own_path).map_err(cgroup_error("read", &own_path))?;
+    let enabled = fs::read_to_string(&file).map_err(cgroup_error("read", &file))?;
+    let available_path = directory.join("cgroup.controllers");
+    let available = fs::read_to_string(&available_path).map_err(cgroup_error("read", &available_path))?;
     const USED: [&str; 7] = ["cpu", "cpuset", "memory", "pids", "io", "hugetlb", "rdma"];
     let missing: Vec<String> = controllers
         .iter()
         .filter(|name| USED.contains(&name.as_str()))
-        .filter(|name| own.split_whitespace().any(|own| own == *name))
-        .filter(|name| !handed_on.split_whitespace().any(|on| on == *name))
+        .filter(|name| available.split_whitespace().any(|available| available == *name))
+        .filter(|name| !enabled.split_whitespace().any(|controller| controller == *name))
         .map(|name| format!("+{name}"))
         .collect();
     if missing.is_empty() {
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_become_weights_over_the_whole_range() {
+    fn cpu_shares_map_to_full_cgroup_v2_weight_range() {
         assert_eq!(weight_of_shares(0), 1);
         assert_eq!(weight_of_shares(2), 1);
         assert_eq!(weight_of_shares(200), 29);
@@ -243,14 +243,14 @@ mod tests {
     }
 
     #[test]
-    fn swap_follows_memory_as_in_docker() {
-        let of = |memory, memory_swap| {
+    fn memory_swap_limit_defaults_to_twice_the_memory_limit() {
+        let swap_limit = |memory, memory_swap| {
             memory_plus_swap_limit(&CgroupLimits { memory, memory_swap, ..CgroupLimits::default() })
         };
-        assert_eq!(of(Some(100), None), Some(200));
-        assert_eq!(of(Some(100), Some(0)), Some(200));
-        assert_eq!(of(Some(100), Some(-1)), Some(-1));
-        assert_eq!(of(Some(100), Some(150)), Some(150));
-        assert_eq!(of(None, None), None);
+        assert_eq!(swap_limit(Some(100), None), Some(200));
+        assert_eq!(swap_limit(Some(100), Some(0)), Some(200));
+        assert_eq!(swap_limit(Some(100), Some(-1)), Some(-1));
+        assert_eq!(swap_limit(Some(100), Some(150)), Some(150));
+        assert_eq!(swap_limit(None, None), None);
     }
 }

@@ -42,7 +42,7 @@ impl CgroupMask {
     /// There are no cgroups, or nothing can be mounted.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
         let found = discover_hierarchies()?;
-        // Where there is no version 2, every process of the machine would be said to be in one from its first mount on.
+        // On a host without cgroup v2, mounting it once would make every process appear in a v2 cgroup from then on.
         let cover = match in_user_namespace() || !found.iter().any(|it| it.unified) && !has_v1_mount_outside_root() {
             true => Self::in_private_namespace(found),
             false => Self::with_dummy_v2_path(directory),
@@ -51,9 +51,9 @@ impl CgroupMask {
     }
 
     fn in_private_namespace(found: Vec<Hierarchy>) -> io::Result<Self> {
-        let own = File::open("/proc/self/ns/mnt")?;
+        let original = File::open("/proc/self/ns/mnt")?;
         unshare(CloneFlags::CLONE_NEWNS)?;
-        let cover = Self::Apart(own);
+        let cover = Self::Apart(original);
         unmount_hierarchies(CACHED_HIERARCHIES.get_or_init(|| found))?;
         Ok(cover)
     }
@@ -70,9 +70,9 @@ impl CgroupMask {
         if statfs(ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC {
             return Ok(Self::Detour { path, is_mounted: false });
         }
-        let own = File::open("/proc/self/ns/cgroup")?;
+        let original = File::open("/proc/self/ns/cgroup")?;
         let cover = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
-        setns(own, CloneFlags::CLONE_NEWCGROUP)?;
+        setns(original, CloneFlags::CLONE_NEWCGROUP)?;
         Ok(cover?)
     }
 
@@ -90,7 +90,7 @@ impl Drop for CgroupMask {
         let lifted = match self {
             Self::Detour { is_mounted: false, .. } => Ok(()),
             Self::Detour { .. } => umount2(ROOT, MntFlags::MNT_DETACH),
-            Self::Apart(own) => setns(own, CloneFlags::CLONE_NEWNS),
+            Self::Apart(original) => setns(original, CloneFlags::CLONE_NEWNS),
         };
         if let Err(errno) = lifted {
             tracing::warn!(%errno, "cannot unmask the cgroup hierarchies");
@@ -113,20 +113,20 @@ fn has_v1_mount_outside_root() -> bool {
     })
 }
 
-/// Takes the hierarchies out of this mount namespace.
+/// Unmounts the hierarchies in this mount namespace.
 fn unmount_hierarchies(found: &[Hierarchy]) -> io::Result<()> {
     let unmount = |path: &Path| match umount2(path, MntFlags::MNT_DETACH) {
         Err(nix::Error::EINVAL) => Ok(()),
         unmounted => unmounted,
     };
     unmount(Path::new(ROOT))?;
-    // Gone with the directory that held all of them, as a rule.
+    // Usually these were already unmounted with their common parent directory.
     for Hierarchy { base, .. } in found.iter().filter(|it| it.base != Path::new(ROOT) && it.base.exists()) {
         unmount(base)?;
     }
-    Ok(match read_mounted_hierarchies().map_err(io::Error::other)?.iter().any(|left| !left.unified) {
-        // In a user namespace the host's can only be covered, and libcontainer reads in the table that they are there. Where it
-        // finds version 2, which cannot be written to, it leaves a user's processes where they are.
+    Ok(match read_mounted_hierarchies().map_err(io::Error::other)?.iter().any(|remaining| !remaining.unified) {
+        // In a user namespace the host's mounts can only be covered, so libcontainer still sees them in the mount table. If it finds a
+        // read-only cgroup v2, it leaves a rootless user's processes where they are.
         true => mount_cgroup2_read_only(),
         false => mount(Some("tmpfs"), ROOT, Some("tmpfs"), MsFlags::MS_RDONLY, Some("size=0k,nr_inodes=2")),
     }?)

@@ -1,4 +1,4 @@
-//! The container's cgroups: version 1, the hybrid layout, and version 2, with or without systemd.
+//! The container's cgroups: v1, the hybrid layout and v2, with or without systemd.
 //!
 //! Everything is done through the cgroup file systems, below skep's own parent (`/skep`), without a cgroup manager
 //! unless a bundle's engine requests one (`systemd`). Controllers that are mounted together (`cpu,cpuacct`) are one
@@ -45,10 +45,10 @@ pub use systemd::leave_callers_unit;
 pub(crate) const SHIMS: &str = "shims";
 /// How long to wait for the freezer, and for killed processes to leave.
 const FREEZE_AND_KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a process that has ended may still be counted.
+/// How long an exited process may still be counted in its cgroup.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
 
-/// A cgroup below a container's own, for a program that is executed there.
+/// A child of a container's cgroup, for an exec process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubCgroup {
     /// The controllers whose hierarchies it applies to; empty means all.
@@ -71,7 +71,7 @@ impl SubCgroup {
     }
 
     fn applies_to_hierarchy(&self, hierarchy: &Hierarchy) -> bool {
-        let is_named = |own: &String| self.controllers.contains(own);
+        let is_named = |controller: &String| self.controllers.contains(controller);
         self.controllers.is_empty() || hierarchy.controllers.iter().chain(&hierarchy.name).any(is_named)
     }
 }
@@ -94,7 +94,7 @@ pub(crate) fn write_cgroup_file(path: &Path, value: &str) -> Result<()> {
     write_values_separately(path, [value])
 }
 
-/// The kernel takes one value by each write.
+/// Writes each value separately: the kernel accepts one value per write.
 fn write_values_separately(path: &Path, values: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
     let written = fs::OpenOptions::new().write(true).open(path).and_then(|mut file| {
         values.into_iter().try_for_each(|value| io::Write::write_all(&mut file, value.as_ref().as_bytes()))
@@ -160,12 +160,12 @@ impl Paths {
 
     /// The hierarchy that has a controller, excluding optional ones that containers do not join.
     fn hierarchy_of(&self, controller: &str) -> Option<&Hierarchy> {
-        let has = |hierarchy: &&Hierarchy| hierarchy.controllers.iter().any(|own| own == controller);
-        self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional).find(has)
+        let has_controller = |hierarchy: &&Hierarchy| hierarchy.controllers.iter().any(|name| name == controller);
+        self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional).find(has_controller)
     }
 
-    fn require_controller_directory(&self, name: &str, wanted: &'static str) -> Result<PathBuf> {
-        self.controller_directory(name).ok_or_else(|| missing_controller_error(name, wanted))
+    fn require_controller_directory(&self, name: &str, feature: &'static str) -> Result<PathBuf> {
+        self.controller_directory(name).ok_or_else(|| missing_controller_error(name, feature))
     }
 
     /// Whether the container has no cgroups, as in rootless mode without delegation.
@@ -173,7 +173,7 @@ impl Paths {
         self.hierarchies.is_empty()
     }
 
-    /// Whether cgroups can be made at all.
+    /// Checks that cgroups can be created.
     pub(crate) fn check_writable(&self) -> Result<()> {
         let writable = |hierarchy: &Hierarchy| {
             access(&hierarchy.base, AccessFlags::W_OK)
@@ -182,7 +182,7 @@ impl Paths {
         self.hierarchies.iter().try_for_each(writable)
     }
 
-    /// Makes the cgroups anew and sets the limits. What a killed predecessor left is removed.
+    /// Recreates the cgroups and sets the limits, removing any leftovers of a killed predecessor.
     pub(crate) fn create(
         &self,
         resources: &Resources,
@@ -255,20 +255,20 @@ impl Paths {
         devices::enforce_device_rules(self, rules)
     }
 
-    /// Writes a controller file for the setting `wanted`. `files` holds its v1 and v2 names, empty if that version does
+    /// Writes a controller file for the setting `feature`. `files` holds its v1 and v2 names, empty if that version does
     /// not support it.
     pub(crate) fn write_controller_file(
         &self,
         controller: &str,
         files: &[String; 2],
         value: &str,
-        wanted: &'static str,
+        feature: &'static str,
     ) -> Result<()> {
-        let hierarchy = self.hierarchy_of(controller).ok_or_else(|| missing_controller_error(controller, wanted))?;
+        let hierarchy = self.hierarchy_of(controller).ok_or_else(|| missing_controller_error(controller, feature))?;
         match &files[usize::from(hierarchy.unified)] {
             file if file.is_empty() => {
                 let version = if hierarchy.unified { 2 } else { 1 };
-                Err(KernelError::Config(format!("cgroups of version {version} do not support {wanted}")))
+                Err(KernelError::Config(format!("cgroups of version {version} do not support {feature}")))
             }
             file => write_cgroup_file(&self.directory(hierarchy).join(file), value),
         }
@@ -280,13 +280,13 @@ impl Paths {
         legacy.map(|(inside, hierarchy)| (inside.directory, self.directory(hierarchy))).collect()
     }
 
-    /// Makes the cgroups that are not there yet. Of those that are, nothing is changed.
+    /// Creates the missing cgroups and leaves existing ones unchanged.
     pub(crate) fn create_missing_cgroups(&self) -> Result<()> {
         let mut hierarchies = self.hierarchies.iter().filter(|hierarchy| !hierarchy.optional);
         hierarchies.try_for_each(|hierarchy| self.make_directory(hierarchy).map(drop))
     }
 
-    /// Makes the directory and its parents in one hierarchy. False if it was there already.
+    /// Creates the directory and its parents in one hierarchy. Returns false if it already existed.
     fn make_directory(&self, hierarchy: &Hierarchy) -> Result<bool> {
         let mut path = hierarchy.base.clone();
         let mut fresh = false;
@@ -300,33 +300,31 @@ impl Paths {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
                 Err(error) => return Err(cgroup_error("create", &path)(error)),
             };
-            if hierarchy.controllers.iter().any(|own| own == "cpuset") && !hierarchy.unified {
+            if hierarchy.controllers.iter().any(|controller| controller == "cpuset") && !hierarchy.unified {
                 limits::inherit_cpuset(&path)?;
             }
         }
         Ok(fresh)
     }
 
-    /// Opened so that a process (with a single thread) joins by writing `0` to each.
+    /// Opens the files through which a single-threaded process joins the cgroups, by writing `0` to each.
     ///
-    /// In version 1 that is `tasks`: a thread moving itself needs none of the locks that make
-    /// moving a whole process slow.
+    /// In cgroup v1 the file is `tasks`: a thread that moves itself needs none of the locks that make moving a whole process slow.
     pub(crate) fn open_join_handles(&self) -> Result<Vec<OwnedFd>> {
         self.open_sub_cgroup_join_handles(&[])
     }
 
     /// The same for the named sub-cgroups of the container; the last one for each hierarchy wins.
-    pub(crate) fn open_sub_cgroup_join_handles(&self, below: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
-        let unknown =
-            |below: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| below.applies_to_hierarchy(hierarchy));
-        if let Some(unknown) = below.iter().find(unknown) {
+    pub(crate) fn open_sub_cgroup_join_handles(&self, sub: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
+        let unknown = |sub: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| sub.applies_to_hierarchy(hierarchy));
+        if let Some(unknown) = sub.iter().find(unknown) {
             return Err(missing_controller_error(&unknown.controllers.join(","), "a cgroup below the container's"));
         }
         let mut handles = Vec::with_capacity(self.hierarchies.len());
         for hierarchy in &self.hierarchies {
             let file = if hierarchy.unified { "cgroup.procs" } else { "tasks" };
-            let inner = below.iter().rev().find(|below| below.applies_to_hierarchy(hierarchy));
-            let path = self.directory(hierarchy).join(inner.map_or(Path::new(""), |below| &below.path)).join(file);
+            let inner = sub.iter().rev().find(|sub| sub.applies_to_hierarchy(hierarchy));
+            let path = self.directory(hierarchy).join(inner.map_or(Path::new(""), |sub| &sub.path)).join(file);
             match open(&path, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty()) {
                 Ok(handle) => handles.push(handle),
                 // The container was created without this optional hierarchy.
@@ -337,8 +335,7 @@ impl Paths {
         Ok(handles)
     }
 
-    /// Version 2: a handle to join the cgroup at this path from the root, if it is the container's
-    /// or below it.
+    /// Cgroup v2: opens a handle to join the cgroup at `path` from the root, if that is the container's cgroup or a descendant.
     pub(crate) fn open_join_handle_at(&self, path: &Path) -> Option<OwnedFd> {
         let unified = self.hierarchies.iter().find(|hierarchy| hierarchy.unified)?;
         let directory = unified.base.join(path);
@@ -350,7 +347,7 @@ impl Paths {
         open(&directory.join("cgroup.procs"), flags, Mode::empty()).ok()
     }
 
-    /// What is to be mounted inside the container.
+    /// The cgroup layout to mount inside the container.
     pub(crate) fn container_mount_layout(&self) -> Layout {
         if self.version == 2 {
             return Layout::Unified;
@@ -358,13 +355,12 @@ impl Paths {
         Layout::Legacy(self.hierarchies.iter().filter_map(Hierarchy::to_v1_mount).collect())
     }
 
-    /// Every process of the container, as this process sees them.
+    /// The PIDs of all the container's processes, in this process's PID namespace.
     ///
     /// # Errors
     /// The cgroup cannot be read. That it does not exist is no error: there are no processes.
     pub fn processes(&self) -> Result<Vec<i32>> {
-        // Any one hierarchy would do; all of them, as a killed predecessor may have got only
-        // halfway through.
+        // One hierarchy would normally do, but read all: a killed predecessor may have got only halfway through them.
         let mut found = Vec::new();
         for directory in self.directories() {
             collect_processes(&directory, &mut found)?;
@@ -408,13 +404,13 @@ impl Paths {
         self.directories().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 
-    fn remove_cgroups_with_timeout(&self, patience: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {
-        let end = Instant::now() + patience;
-        let mut left: Vec<PathBuf> = self.directories().filter(|path| path.exists()).collect();
+    fn remove_cgroups_with_timeout(&self, timeout: Duration, clear: impl Fn() -> Result<()>) -> Result<()> {
+        let end = Instant::now() + timeout;
+        let mut remaining: Vec<PathBuf> = self.directories().filter(|path| path.exists()).collect();
         let mut pause = Duration::from_micros(200);
         loop {
             let mut failure = None;
-            left.retain(|directory| match remove_cgroup_tree(directory) {
+            remaining.retain(|directory| match remove_cgroup_tree(directory) {
                 Ok(()) => false,
                 Err(error) => {
                     failure = Some(error);
@@ -459,8 +455,8 @@ impl Paths {
             }
             if Instant::now() > end {
                 self.thaw()?;
-                let late = io::Error::from(io::ErrorKind::TimedOut);
-                return Err(cgroup_error("freeze", &path)(late));
+                let timed_out = io::Error::from(io::ErrorKind::TimedOut);
+                return Err(cgroup_error("freeze", &path)(timed_out));
             }
             if self.version == 1 {
                 // A task that forked meanwhile may have been missed.
@@ -470,7 +466,7 @@ impl Paths {
         }
     }
 
-    /// Lets all processes go on (`unpause`).
+    /// Resumes all processes (`unpause`).
     ///
     /// # Errors
     /// No freezer on this host.
@@ -564,11 +560,11 @@ pub(crate) fn join_cgroups(handles: &[impl AsFd]) -> io::Result<()> {
     Ok(())
 }
 
-/// The error for a setting, `wanted`, whose controller is missing.
-fn missing_controller_error(controller: &str, wanted: &'static str) -> KernelError {
+/// The error for a setting, `feature`, whose controller is missing.
+fn missing_controller_error(controller: &str, feature: &'static str) -> KernelError {
     match in_user_namespace() {
-        true => KernelError::NotDelegated { wanted },
-        false => KernelError::NoController { controller: controller.to_owned(), wanted },
+        true => KernelError::NotDelegated { wanted: feature },
+        false => KernelError::NoController { controller: controller.to_owned(), wanted: feature },
     }
 }
 
@@ -588,12 +584,12 @@ fn collect_processes(directory: &Path, found: &mut Vec<i32>) -> Result<()> {
     match fs::read_to_string(&path) {
         Ok(list) => found.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0)),
         Err(error) if is_cgroup_removed_error(&error) => return Ok(()),
-        // A cgroup of threads: its processes are listed above it.
+        // A threaded cgroup: its processes are listed in an ancestor.
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
         Err(error) => return Err(cgroup_error("read", &path)(error)),
     }
     match subdirectories(directory) {
-        Ok(below) => below.iter().try_for_each(|path| collect_processes(path, found)),
+        Ok(children) => children.iter().try_for_each(|path| collect_processes(path, found)),
         Err(error) if is_cgroup_removed_error(&error) => Ok(()),
         Err(error) => Err(cgroup_error("read", directory)(error)),
     }
@@ -603,7 +599,7 @@ fn is_cgroup_removed_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ENODEV)
 }
 
-/// Removes a cgroup and those below it (made by the container itself), deepest first.
+/// Removes a cgroup and its descendants (created by the container itself), deepest first.
 fn remove_cgroup_tree(directory: &Path) -> Result<()> {
     match fs::remove_dir(directory) {
         Ok(()) => return Ok(()),
@@ -611,7 +607,7 @@ fn remove_cgroup_tree(directory: &Path) -> Result<()> {
         Err(_) => {}
     }
     match subdirectories(directory) {
-        Ok(below) => below.iter().try_for_each(|path| remove_cgroup_tree(path))?,
+        Ok(children) => children.iter().try_for_each(|path| remove_cgroup_tree(path))?,
         Err(error) if is_cgroup_removed_error(&error) => return Ok(()),
         Err(error) => return Err(cgroup_error("read", directory)(error)),
     }
@@ -632,7 +628,7 @@ mod tests {
         Paths::find(&path).unwrap()
     }
 
-    /// Removes the parents, too. Each test has its own: in one that is being removed nothing can be made.
+    /// Removes the parent cgroups too. Each test has its own parent, because nothing can be created in one that is being removed.
     fn remove_parents(paths: &Paths) {
         for directory in paths.directories() {
             drop(fs::remove_dir(directory.parent().unwrap()));
@@ -641,7 +637,7 @@ mod tests {
 
     fn sleeper(paths: &Paths) -> std::process::Child {
         let child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
-        // Beside version 1, the unified hierarchy is left alone by processes that are in its root.
+        // In the hybrid layout, processes in the root of the unified hierarchy leave that hierarchy alone.
         for directory in paths.directories().filter(|directory| directory.exists()) {
             write_cgroup_file(&directory.join("cgroup.procs"), &child.id().to_string()).unwrap();
         }
@@ -649,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_cannot_leave_their_hierarchy() {
+    fn cgroup_paths_cannot_escape_their_hierarchy() {
         for (parent, name) in [("/a/../..", "x"), ("/a", ".."), ("/a", "x/y"), ("/a", "")] {
             let path = CgroupPath { parent: parent.to_owned(), name: name.to_owned() };
             assert!(Paths::find(&path).is_err(), "{parent} {name}");
@@ -657,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_set_and_read_back() {
+    fn cgroup_limits_are_set_updated_and_read_back() {
         let paths = fresh("limits");
         let limits = CgroupLimits {
             memory: Some(64 << 20),
@@ -671,8 +667,8 @@ mod tests {
         let stats = paths.stats().unwrap();
         assert_eq!(stats.memory_limit, 64 << 20);
         assert_eq!(stats.pids_limit, 33);
-        let more = CgroupLimits { memory: Some(128 << 20), pids: Some(-1), ..CgroupLimits::default() };
-        paths.update(&more).unwrap();
+        let raised = CgroupLimits { memory: Some(128 << 20), pids: Some(-1), ..CgroupLimits::default() };
+        paths.update(&raised).unwrap();
         let stats = paths.stats().unwrap();
         assert_eq!(stats.memory_limit, 128 << 20);
         assert_eq!(stats.pids_limit, u64::MAX);
@@ -684,15 +680,15 @@ mod tests {
     }
 
     #[test]
-    fn others_are_taken_along() {
+    fn another_process_can_be_moved_into_container_cgroups() {
         let paths = fresh("along");
         paths.create(&Resources::default(), &[], true, &mut Vec::new()).unwrap();
         let mut child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
         move_process_to_cgroups(&paths.open_join_handles().unwrap(), child.id() as i32);
-        let there = paths.processes().unwrap();
+        let members = paths.processes().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(there, [child.id() as i32]);
+        assert_eq!(members, [child.id() as i32]);
         paths.kill_and_remove_cgroups().unwrap();
         remove_parents(&paths);
     }
@@ -708,7 +704,7 @@ mod tests {
         paths.thaw().unwrap();
         assert!(!paths.is_frozen());
         paths.freeze().unwrap();
-        // A leftover of a killed predecessor: made anew, without the process.
+        // Treated as a killed predecessor's leftover: the cgroup is recreated without the process.
         let reaper = std::thread::spawn(move || child.wait().unwrap());
         paths.create(&Resources::default(), &[], true, &mut Vec::new()).unwrap();
         assert!(!reaper.join().unwrap().success());

@@ -18,29 +18,30 @@ pub(super) fn apply_realtime_bandwidth(paths: &Paths, runtime: Option<u64>, peri
         return Ok(());
     }
     let missing = || KernelError::Config("the kernel does not support CPU real-time scheduler".to_owned());
-    let own = paths.controller_directory("cpu").filter(|own| own.join(RUNTIME).exists()).ok_or_else(missing)?;
+    let cpu_dir =
+        paths.controller_directory("cpu").filter(|cpu_dir| cpu_dir.join(RUNTIME).exists()).ok_or_else(missing)?;
     if let Some(period) = period {
-        write_cgroup_file(&own.join(PERIOD), &period.to_string())?;
+        write_cgroup_file(&cpu_dir.join(PERIOD), &period.to_string())?;
     }
     let Some(runtime) = runtime else { return Ok(()) };
-    let ancestors = own.ancestors().skip(1).take(paths.parent.len()).map(Path::to_owned).collect::<Vec<_>>();
-    raise_ancestor_runtime(&own, &ancestors, runtime * SECOND / period.unwrap_or(SECOND).max(1));
-    write_cgroup_file(&own.join(RUNTIME), &runtime.to_string())
+    let ancestors = cpu_dir.ancestors().skip(1).take(paths.parent.len()).map(Path::to_owned).collect::<Vec<_>>();
+    raise_ancestor_runtime(&cpu_dir, &ancestors, runtime * SECOND / period.unwrap_or(SECOND).max(1));
+    write_cgroup_file(&cpu_dir.join(RUNTIME), &runtime.to_string())
 }
 
-/// Raises the real-time runtime of skep's cgroups above `own` (nearest first) to what their children need. If the host
+/// Raises the real-time runtime of skep's cgroups above `cpu_dir` (nearest first) to what their children need. If the host
 /// has too little, the kernel reports that for the container's cgroup.
-fn raise_ancestor_runtime(own: &Path, ancestors: &[PathBuf], runtime: u64) {
+fn raise_ancestor_runtime(cpu_dir: &Path, ancestors: &[PathBuf], runtime: u64) {
     let mut needed = Vec::new();
-    let (mut below, mut wanted) = (own, runtime);
+    let (mut descendant, mut required) = (cpu_dir, runtime);
     for ancestor in ancestors {
-        let others = subdirectories(ancestor).unwrap_or_default().into_iter().filter(|child| child != below);
-        wanted += others.map(|child| read_number(&child.join(RUNTIME))).sum::<u64>();
-        needed.push((ancestor.join(RUNTIME), wanted));
-        below = ancestor;
+        let others = subdirectories(ancestor).unwrap_or_default().into_iter().filter(|child| child != descendant);
+        required += others.map(|child| read_number(&child.join(RUNTIME))).sum::<u64>();
+        needed.push((ancestor.join(RUNTIME), required));
+        descendant = ancestor;
     }
-    for (file, wanted) in needed.into_iter().rev().filter(|(file, wanted)| read_number(file) < *wanted) {
-        if let Err(error) = write_cgroup_file(&file, &wanted.to_string()) {
+    for (file, required) in needed.into_iter().rev().filter(|(file, required)| read_number(file) < *required) {
+        if let Err(error) = write_cgroup_file(&file, &required.to_string()) {
             tracing::debug!(%error, "cannot raise the real-time runtime of a parent cgroup");
         }
     }

@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use super::limits::read_number;
 use super::{KernelError, Paths, Result, missing_controller_error};
 
-/// Counters of one container. What the kernel does not offer is zero.
+/// Counters of one container. Those that the kernel does not provide are zero.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stats {
     /// CPU time used, nanoseconds.
     pub cpu_usage_ns: u64,
-    /// Part of it spent in user mode, nanoseconds.
+    /// CPU time in user mode, nanoseconds.
     pub cpu_user_ns: u64,
-    /// Part of it spent in the kernel, nanoseconds.
+    /// CPU time in kernel mode, nanoseconds.
     pub cpu_system_ns: u64,
     /// The number of elapsed quota enforcement periods.
     pub cpu_periods: u64,
@@ -27,7 +27,7 @@ pub struct Stats {
     pub cpu_throttled_ns: u64,
     /// Memory in use, bytes, page cache included.
     pub memory_usage: u64,
-    /// Page cache that can be given back, bytes (docker subtracts it from the usage it shows).
+    /// Reclaimable page cache, bytes (Docker subtracts it from the usage it shows).
     pub memory_inactive_file: u64,
     /// Highest memory use so far, bytes.
     pub memory_max_usage: u64,
@@ -48,17 +48,17 @@ pub struct Stats {
 /// A container's main resource usage metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Time on processors, nanoseconds.
+    /// CPU time, nanoseconds.
     pub cpu_ns: u64,
     /// Memory usage excluding reclaimable page cache, in bytes.
     pub memory_bytes: u64,
     /// Bytes read from block devices.
     pub read_bytes: u64,
-    /// Bytes written to them.
+    /// Bytes written to block devices.
     pub written_bytes: u64,
 }
 
-/// What was read from a block device, or written to it.
+/// The bytes read from, or written to, one block device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockTraffic {
     /// The device's major number.
@@ -83,7 +83,7 @@ impl Stats {
     }
 }
 
-/// Above it, version 1 writes "unlimited" as a number near 2^63.
+/// Values above this mean "unlimited", which cgroup v1 reports as a number near 2^63.
 const LEGACY_UNLIMITED: u64 = 1 << 62;
 
 impl Paths {
@@ -226,7 +226,7 @@ impl Paths {
     }
 }
 
-/// The number behind `key` in a file of `key number` lines.
+/// The number after `key` in a file of `key number` lines.
 fn read_keyed_value(path: &Path, key: &str) -> u64 {
     parse_keyed_value(&fs::read_to_string(path).unwrap_or_default(), key)
 }
@@ -239,30 +239,30 @@ fn parse_keyed_value(text: &str, key: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// All numbers of such a file.
+/// All values of a file of `key number` lines.
 fn read_keyed_values(path: &Path) -> BTreeMap<String, u64> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let lines = text.lines().filter_map(|line| line.split_once(' '));
     lines.filter_map(|(name, number)| Some((name.to_owned(), number.trim().parse().ok()?))).collect()
 }
 
-/// `8:0`
+/// Parses a device number such as `8:0`.
 fn parse_device_number(text: &str) -> Option<(u32, u32)> {
     let (major, minor) = text.split_once(':')?;
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-/// Lines of `8:0 Read 4096`; sums and other operations stand between them.
+/// Parses lines like `8:0 Read 4096`, skipping totals and other operations.
 fn parse_v1_block_stats(text: &str) -> Vec<BlockTraffic> {
     let traffic = |line: &str| {
-        let mut words = line.split(' ');
-        let (major, minor) = parse_device_number(words.next()?)?;
-        let is_written = match words.next()? {
+        let mut fields = line.split(' ');
+        let (major, minor) = parse_device_number(fields.next()?)?;
+        let is_written = match fields.next()? {
             "Read" => false,
             "Write" => true,
             _ => return None,
         };
-        Some(BlockTraffic { major, minor, is_written, bytes: words.next()?.parse().ok()? })
+        Some(BlockTraffic { major, minor, is_written, bytes: fields.next()?.parse().ok()? })
     };
     text.lines().filter_map(traffic).collect()
 }
@@ -272,7 +272,8 @@ fn parse_v2_block_stats(text: &str) -> Vec<BlockTraffic> {
     let traffic = |line: &str| {
         let (number, counters) = line.split_once(' ')?;
         let (major, minor) = parse_device_number(number)?;
-        let bytes = |key: &str| counters.split(' ').find_map(|word| word.strip_prefix(key)?.parse().ok()).unwrap_or(0);
+        let bytes =
+            |key: &str| counters.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok()).unwrap_or(0);
         Some([("rbytes=", false), ("wbytes=", true)].map(|(key, is_written)| BlockTraffic {
             major,
             minor,
@@ -288,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_versions_tell_the_same_of_block_devices() {
+    fn cgroup_v1_and_v2_block_io_stats_parse_to_the_same_values() {
         let legacy =
             "8:0 Read 4096\n8:0 Write 7\n8:0 Sync 1\n8:0 Total 4103\n259:1 Read 1\n259:1 Write 0\nTotal 4104\n";
         let unified = "8:0 rbytes=4096 wbytes=7 rios=1 wios=1 dbytes=9 dios=1\n259:1 rbytes=1 wbytes=0\nodd\n";

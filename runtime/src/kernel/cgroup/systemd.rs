@@ -41,12 +41,12 @@ const SYSTEMD: Object = Object {
 /// The timeout for a reply, and for an accepted scope to appear: a booting host is busy.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A scope of systemd's, in which a container's processes are.
+/// The systemd scope that contains a container's processes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Scope {
-    /// Its name ends with `.slice`.
+    /// The slice's name, ending in `.slice`.
     slice: String,
-    /// Its name ends with `.scope`.
+    /// The scope's name, ending in `.scope`.
     name: String,
 }
 
@@ -87,7 +87,7 @@ impl Scope {
         let bad = || KernelError::Config(format!("invalid slice name: {}", self.slice));
         let stem = self.slice.strip_suffix(".slice").ok_or_else(bad)?;
         let mut parent = String::new();
-        // The root of all slices has this name.
+        // `-.slice` is the root slice.
         if stem != "-" {
             if stem.contains('/') || stem.split('-').any(str::is_empty) {
                 return Err(bad());
@@ -106,7 +106,7 @@ impl Scope {
         let mut bus = connect_to_systemd().map_err(|failure| self.to_kernel_error("start", failure))?;
         let holder =
             ScopePlaceholder::new().map_err(|source| KernelError::System { call: "fork (for a scope)", source })?;
-        let own = [
+        let base_properties = [
             ("Description", Value::Text(format!("container {container}"))),
             ("Slice", Value::Text(self.slice.clone())),
             ("PIDs", Value::Processes(vec![holder.pid.as_raw().unsigned_abs()])),
@@ -116,7 +116,7 @@ impl Scope {
             ("MemoryAccounting", Value::Flag(true)),
             ("TasksAccounting", Value::Flag(true)),
         ];
-        let properties: Vec<Property> = own.into_iter().chain(properties).collect();
+        let properties: Vec<Property> = base_properties.into_iter().chain(properties).collect();
         let mut start = || {
             let mut body = Text::default();
             body.string(&self.name);
@@ -126,7 +126,7 @@ impl Scope {
             bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)
         };
         let started = match start() {
-            // One that has failed is kept for people to look at.
+            // systemd keeps a failed unit for inspection; reset it and retry.
             Err(Failure::Refused { head, .. }) if head.contains("UnitExists") => {
                 self.call_cleanup_method("ResetFailedUnit", None);
                 start()
@@ -143,15 +143,15 @@ impl Scope {
     /// # Errors
     /// As [`start`](Self::start).
     pub(crate) fn update_unit_properties(&self, properties: &[Property]) -> Result<()> {
-        let tell = || {
+        let send = || {
             let mut body = Text::default();
             body.string(&self.name);
-            // Not for after a reboot.
+            // The `runtime` argument: do not persist across reboots.
             body.write_bool(true);
             body.write_properties(properties);
             connect_to_systemd()?.call(&SYSTEMD, "SetUnitProperties", "sba(sv)", body)
         };
-        tell().map_err(|failure| self.to_kernel_error("update", failure))
+        send().map_err(|failure| self.to_kernel_error("update", failure))
     }
 
     /// Stops the empty scope and makes systemd forget it.
@@ -162,13 +162,13 @@ impl Scope {
 
     /// Calls a cleanup method. An unknown scope counts as success, and without systemd there is nothing to release.
     fn call_cleanup_method(&self, method: &str, mode: Option<&str>) {
-        let ask = || {
+        let send = || {
             let mut body = Text::default();
             body.string(&self.name);
             mode.iter().for_each(|mode| body.string(mode));
             connect_to_systemd()?.call(&SYSTEMD, method, if mode.is_some() { "ss" } else { "s" }, body)
         };
-        match ask() {
+        match send() {
             Err(Failure::Refused { head, .. }) if head.contains("NoSuchUnit") => {}
             Err(failure) => tracing::debug!(?failure, unit = self.name, method, "cannot release the systemd scope"),
             Ok(()) => {}
@@ -187,10 +187,10 @@ impl Scope {
 /// longer happen.
 fn wait_until_in_scope(scope: &str, pid: Pid, mut check: impl FnMut() -> Result<(), Failure>) -> Result<(), Failure> {
     let end = Instant::now() + SYSTEMD_TIMEOUT;
-    let place = format!("/{scope}");
+    let suffix = format!("/{scope}");
     loop {
         let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        if cgroups.lines().any(|line| line.ends_with(&place)) {
+        if cgroups.lines().any(|line| line.ends_with(&suffix)) {
             return Ok(());
         }
         if Instant::now() > end {
@@ -228,20 +228,20 @@ pub fn leave_callers_unit() {
 
 /// Requests a new scope for this process, and waits until the process is in it.
 fn move_self_to_new_scope(mut bus: Bus) -> Result<(), Failure> {
-    let own = process::current_process_id();
-    let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", own.pid, own.start_time);
+    let current = process::current_process_id();
+    let name = format!("{DEFAULT_PREFIX}-{}-{}.scope", current.pid, current.start_time);
     let mut body = Text::default();
     body.string(&name);
     body.string("fail");
     body.write_properties(&[
         ("Description", Value::Text("skep".to_owned())),
-        ("PIDs", Value::Processes(vec![own.pid.unsigned_abs()])),
-        // One that has failed is forgotten, which tells us.
+        ("PIDs", Value::Processes(vec![current.pid.unsigned_abs()])),
+        // Have systemd unload the scope if it fails, which is how the failure is detected.
         ("CollectMode", Value::Text("inactive-or-failed".to_owned())),
     ]);
     body.write_empty_struct_array();
     bus.call(&SYSTEMD, "StartTransientUnit", "ssa(sv)a(sa(sv))", body)?;
-    wait_until_in_scope(&name, Pid::from_raw(own.pid), || {
+    wait_until_in_scope(&name, Pid::from_raw(current.pid), || {
         let mut body = Text::default();
         body.string(&name);
         bus.call(&SYSTEMD, "GetUnit", "s", body)
@@ -282,25 +282,25 @@ impl Drop for ScopePlaceholder {
 
 /// Converts the limits that systemd supports to unit properties for this cgroup version.
 pub(crate) fn limits_to_unit_properties(version: u8, limits: &CgroupLimits) -> Vec<Property> {
-    // No limit is the greatest number.
+    // systemd represents "no limit" as `u64::MAX`.
     let number = |value: i64| Value::Number(u64::try_from(value).unwrap_or(u64::MAX));
     let is_legacy = version == 1;
-    let word = |legacy: &'static str, unified: &'static str| if is_legacy { legacy } else { unified };
+    let by_version = |legacy: &'static str, unified: &'static str| if is_legacy { legacy } else { unified };
     let shares = limits.cpu_shares.map(|shares| if is_legacy { shares } else { weight_of_shares(shares) });
     let block = limits.blkio_weight.map(u64::from).map(|weight| if is_legacy { weight } else { to_v2_weight(weight) });
     let swap = memory_plus_swap_limit(limits).filter(|_| !is_legacy).zip(limits.memory);
     let swap = swap.map(|(both, memory)| if both < 0 { -1 } else { (both - memory).max(0) });
     let quota = limits.cpu_quota.map(|quota| quota_per_second(quota, limits.cpu_period.unwrap_or(100_000)));
-    let given = [
-        (word("MemoryLimit", "MemoryMax"), limits.memory.map(number)),
+    let candidates = [
+        (by_version("MemoryLimit", "MemoryMax"), limits.memory.map(number)),
         ("MemoryLow", limits.memory_reservation.filter(|_| !is_legacy).map(number)),
         ("MemorySwapMax", swap.map(number)),
         ("TasksMax", limits.pids.map(number)),
-        (word("CPUShares", "CPUWeight"), shares.map(Value::Number)),
+        (by_version("CPUShares", "CPUWeight"), shares.map(Value::Number)),
         ("CPUQuotaPerSecUSec", quota.map(Value::Number)),
-        (word("BlockIOWeight", "IOWeight"), block.map(Value::Number)),
+        (by_version("BlockIOWeight", "IOWeight"), block.map(Value::Number)),
     ];
-    given.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    candidates.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
 /// The CPU quota in microseconds per second, rounded up to systemd's granularity of 1%.
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scope_is_named_and_placed_as_engines_expect() {
+    fn systemd_scope_name_and_cgroup_path_follow_slice_prefix_name() {
         let path = |text: &str| {
             let CgroupPath { parent, name } = Scope::parse("box", text).unwrap().cgroup_path().unwrap();
             format!("{parent}/{name}")
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_told_in_the_words_of_their_version() {
+    fn systemd_limit_properties_depend_on_cgroup_version() {
         let limits = CgroupLimits {
             memory: Some(100),
             memory_swap: Some(150),
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_have_names_of_their_own() {
+    fn device_rules_convert_to_systemd_device_specifiers() {
         let table = "Character devices:\n  1 mem\n136 pts\n\nBlock devices:\n  1 ramdisk\n";
         let rule = |kind, major, minor| Rule { allow: true, kind, major, minor, access: "rw".to_owned() };
         let name = |kind, major, minor| device_specifier(&rule(kind, major, minor), table);

@@ -22,14 +22,14 @@ pub fn is_enabled() -> bool {
 }
 
 /// The profile to execute a container's programs with. The default one is loaded where the kernel does not have it yet.
-pub(super) fn resolve_profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
-    let named = match wanted {
+pub(super) fn resolve_profile(requested: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
+    let profile_name = match requested {
         AppArmor::Unconfined => return Ok(None),
         AppArmor::Default => DEFAULT,
         AppArmor::Profile(name) => name,
     };
     if !is_enabled() {
-        return match wanted {
+        return match requested {
             AppArmor::Profile(name) => Err(KernelError::Config(format!(
                 "AppArmor is not enabled on this machine: it cannot confine the container by the profile {name:?}"
             ))),
@@ -37,8 +37,8 @@ pub(super) fn resolve_profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> 
         };
     }
     if in_user_namespace() {
-        // The machine's profiles are root's.
-        return match wanted {
+        // Only root can use the host's profiles.
+        return match requested {
             AppArmor::Profile(name) => Err(KernelError::Config(format!(
                 "only root can confine a container with the AppArmor profile {name:?}: leave it out, or run skep as \
                  root"
@@ -46,12 +46,12 @@ pub(super) fn resolve_profile(wanted: &AppArmor, warnings: &mut Vec<String>) -> 
             _ => Ok(None),
         };
     }
-    if is_profile_loaded(named) {
-        return Ok(Some(named.to_owned()));
+    if is_profile_loaded(profile_name) {
+        return Ok(Some(profile_name.to_owned()));
     }
-    if named != DEFAULT {
+    if profile_name != DEFAULT {
         return Err(KernelError::Config(format!(
-            "the AppArmor profile {named:?} is not loaded: load it with apparmor_parser"
+            "the AppArmor profile {profile_name:?} is not loaded: load it with apparmor_parser"
         )));
     }
     match load_default() {

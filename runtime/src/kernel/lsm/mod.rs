@@ -17,17 +17,17 @@ use super::error::{KernelError, Result};
 
 /// The file below /proc in which a process sets the confinement of its next exec.
 const EXEC_ATTR: &str = "self/attr/exec";
-/// The same for AppArmor since Linux 5.8, where a kernel may have several modules of this kind.
+/// The AppArmor-specific exec attribute file, since Linux 5.8, where a kernel may have several security modules.
 const APPARMOR_EXEC_ATTR: &str = "self/attr/apparmor/exec";
 /// The file in which it sets the label of the keys that it creates.
 const KEYCREATE_ATTR: &str = "self/attr/keycreate";
 
-/// What confines a program that is about to be executed.
+/// The LSM confinement to apply at the next exec.
 #[derive(Debug, Clone)]
 pub(crate) struct Confinement {
     /// The host's `/proc`: the container's cannot be trusted (CVE-2019-16884, CVE-2025-52881).
     processes: Rc<OwnedFd>,
-    by: SecurityLabel,
+    label: SecurityLabel,
 }
 
 /// A security module and its profile or label.
@@ -45,22 +45,22 @@ impl Confinement {
     /// # Errors
     /// The container asks for what this host does not have.
     pub(crate) fn for_container(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<Option<Self>> {
-        let by = match apparmor::resolve_profile(&config.apparmor, warnings)? {
+        let security_label = match apparmor::resolve_profile(&config.apparmor, warnings)? {
             Some(profile) => SecurityLabel::AppArmor(profile),
             None if !config.label.is_empty() => SecurityLabel::Selinux(config.label.clone()),
             None => return Ok(None),
         };
-        Self::with_label(by).map(Some)
+        Self::with_label(security_label).map(Some)
     }
 
     /// As `for_container`, with a known label.
     ///
     /// # Errors
     /// There is no /proc.
-    pub(crate) fn with_label(by: SecurityLabel) -> Result<Self> {
+    pub(crate) fn with_label(label: SecurityLabel) -> Result<Self> {
         let processes = open("/proc", OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
             .map_err(|error| KernelError::System { call: "open (of /proc)", source: error.into() })?;
-        Ok(Self { processes: Rc::new(processes), by })
+        Ok(Self { processes: Rc::new(processes), label })
     }
 
     /// The descriptor that [`apply_on_next_exec`](Self::enter) needs.
@@ -70,12 +70,12 @@ impl Confinement {
 
     /// Applies the confinement to this process's next exec and to the keys that it creates from now on.
     pub(crate) fn apply_on_next_exec(&self) -> io::Result<()> {
-        match &self.by {
+        match &self.label {
             SecurityLabel::AppArmor(profile) => {
-                let words = format!("exec {profile}");
-                match self.write_proc_attr(APPARMOR_EXEC_ATTR, &words) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_proc_attr(EXEC_ATTR, &words),
-                    said => said,
+                let command = format!("exec {profile}");
+                match self.write_proc_attr(APPARMOR_EXEC_ATTR, &command) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_proc_attr(EXEC_ATTR, &command),
+                    result => result,
                 }
             }
             SecurityLabel::Selinux(label) => {
@@ -84,8 +84,8 @@ impl Confinement {
         }
     }
 
-    fn write_proc_attr(&self, attribute: &str, words: &str) -> io::Result<()> {
+    fn write_proc_attr(&self, attribute: &str, value: &str) -> io::Result<()> {
         let file = openat(&self.processes, attribute, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?;
-        File::from(file).write_all(words.as_bytes())
+        File::from(file).write_all(value.as_bytes())
     }
 }

@@ -38,7 +38,7 @@ const CURRENT: &str = "/proc/self/attr/current";
 /// The key of `daemon.json` that turns labelling off. Every start reads it, so no process has to be restarted.
 const SWITCH: &str = "selinux-enabled";
 
-/// What a container's `--security-opt label=…` say.
+/// A container's `--security-opt label=…` options.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) disable: bool,
@@ -70,7 +70,7 @@ pub(crate) struct Labels {
     pub(crate) read_only: String,
 }
 
-/// Whether containers are labelled on this machine.
+/// Whether containers are labelled on this host.
 pub fn is_enabled() -> bool {
     shared_label().is_some()
 }
@@ -178,7 +178,7 @@ pub(crate) fn set_open_file_label(file: &File, label: &str) -> io::Result<()> {
     file.set_xattr(ATTRIBUTE, label.as_bytes())
 }
 
-/// The labels of the container `id`; `None` where there are none, or it is to have none.
+/// The labels of the container `id`; `None` if labelling is unavailable or disabled for it.
 pub(crate) fn container_labels(id: &str, options: &Options) -> Option<Labels> {
     if options.disable || !is_in_runtime_domain() || is_switched_off() {
         return None;
@@ -237,7 +237,7 @@ pub(crate) fn relabel_recursively(path: &Path, label: &str) -> io::Result<()> {
         let directory = open(&path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
         relabel_children(directory, label)?;
     }
-    // The last one: where it has the label, all below it have.
+    // Label the root last, so that a labelled root implies a fully labelled tree.
     set_file_label(&path, label)
 }
 
@@ -278,7 +278,7 @@ fn relabel_children(directory: OwnedFd, label: &str) -> io::Result<()> {
 
 fn relabel_entry(parent: &OwnedFd, name: &OsStr, label: &str) -> io::Result<()> {
     let Some(child) = open_unless_mounted(parent.as_fd(), name)? else { return Ok(()) };
-    // Never through a link: the directory is open, and what is in it may change.
+    // Never follow a symlink: the directory is open, but its entries may change.
     set_file_label(&Path::new(&descriptor_path(parent)).join(name), label)?;
     if file_type_of(&fstat(&child)?) == SFlag::S_IFDIR {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -298,26 +298,26 @@ mod tests {
                             ro_file=\"system_u:object_r:container_ro_file_t:s0\"\n";
 
     #[test]
-    fn two_containers_have_the_types_of_the_policy_and_categories_of_their_own() {
-        let of = |id: &str, options: &[(&str, &str)]| {
+    fn selinux_labels_use_policy_types_and_per_container_categories() {
+        let labels_for = |id: &str, options: &[(&str, &str)]| {
             let parts = options.iter().map(|(part, value)| ((*part).to_owned(), (*value).to_owned())).collect();
             labels_from_contexts(CONTEXTS, id, &Options { disable: false, parts }).unwrap()
         };
-        let labels = of("0005000affff", &[]);
+        let labels = labels_for("0005000affff", &[]);
         assert_eq!(labels.process, "system_u:system_r:container_t:s0:c5,c10");
         assert_eq!(labels.files, "system_u:object_r:container_file_t:s0:c5,c10");
         assert_eq!(labels.shared, "system_u:object_r:container_file_t:s0");
         assert_eq!(labels.read_only, "system_u:object_r:container_ro_file_t:s0");
-        assert_ne!(of("0006000affff", &[]).files, labels.files);
-        assert!(of("000a000a", &[]).process.ends_with(":s0:c10,c11"));
-        let own = of("0005000a", &[("type", "db_t"), ("level", "s0:c1,c2"), ("filetype", "db_file_t")]);
-        assert_eq!(own.process, "system_u:system_r:db_t:s0:c1,c2");
-        assert_eq!(own.files, "system_u:object_r:db_file_t:s0:c1,c2");
+        assert_ne!(labels_for("0006000affff", &[]).files, labels.files);
+        assert!(labels_for("000a000a", &[]).process.ends_with(":s0:c10,c11"));
+        let custom = labels_for("0005000a", &[("type", "db_t"), ("level", "s0:c1,c2"), ("filetype", "db_file_t")]);
+        assert_eq!(custom.process, "system_u:system_r:db_t:s0:c1,c2");
+        assert_eq!(custom.files, "system_u:object_r:db_file_t:s0:c1,c2");
         assert_eq!(labels_from_contexts("", "0005000a", &Options::default()), None);
     }
 
     #[test]
-    fn a_tree_is_labelled_to_its_last_link() {
+    fn selinux_relabel_covers_whole_tree_without_following_inner_symlinks() {
         let directory = tempfile::tempdir_in("/var/tmp").unwrap();
         let inside = directory.path().join("a/b");
         fs::create_dir_all(&inside).unwrap();

@@ -15,11 +15,11 @@ use super::super::sys;
 /// The agent that handles the system calls for which the filter's action is to notify.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent {
-    /// Where it listens.
+    /// The socket that the agent listens on.
     pub(crate) socket: PathBuf,
     /// The container process state sent to the agent, as defined by the OCI runtime specification. A PID that is not
     /// set yet stands for the filtered process.
-    pub(crate) told: Value,
+    pub(crate) state: Value,
 }
 
 impl Agent {
@@ -34,12 +34,12 @@ impl Agent {
             .map_err(|source| KernelError::System { call: "recvmsg", source })?;
         let (Some(Step::Filtered(number)), Some(pid)) = (report.step, report.pid) else { return Ok(()) };
         let hand_over = || -> io::Result<()> {
-            let asked_at = sys::duplicate_process_fd(pid, number)?;
+            let notify_fd = sys::duplicate_process_fd(pid, number)?;
             let agent = UnixStream::connect(&self.socket)?;
             status::send_with_fd(
                 agent.as_fd(),
                 self.state_for_pid(pid).to_string().as_bytes(),
-                Some(asked_at.as_fd()),
+                Some(notify_fd.as_fd()),
             )?;
             status::resume_child(channel)
         };
@@ -51,13 +51,13 @@ impl Agent {
     }
 
     fn state_for_pid(&self, pid: i32) -> Value {
-        let mut told = self.told.clone();
-        for place in ["/pid", "/state/pid"] {
-            if let Some(number) = told.pointer_mut(place).filter(|number| **number == 0) {
+        let mut state = self.state.clone();
+        for pointer in ["/pid", "/state/pid"] {
+            if let Some(number) = state.pointer_mut(pointer).filter(|number| **number == 0) {
                 *number = pid.into();
             }
         }
-        told
+        state
     }
 }
 
@@ -68,12 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_a_number_keeps_it() {
-        let about = |init: i32| {
-            let told = json!({ "pid": 0, "state": { "pid": init } });
-            Agent { socket: PathBuf::new(), told }.state_for_pid(7)
+    fn seccomp_agent_state_fills_in_only_unset_pids() {
+        let state_with_init = |init: i32| {
+            let state = json!({ "pid": 0, "state": { "pid": init } });
+            Agent { socket: PathBuf::new(), state }.state_for_pid(7)
         };
-        assert_eq!(about(0), json!({ "pid": 7, "state": { "pid": 7 } }));
-        assert_eq!(about(3), json!({ "pid": 7, "state": { "pid": 3 } }));
+        assert_eq!(state_with_init(0), json!({ "pid": 7, "state": { "pid": 7 } }));
+        assert_eq!(state_with_init(3), json!({ "pid": 7, "state": { "pid": 3 } }));
     }
 }

@@ -1,7 +1,7 @@
 //! On-disk cache of compiled seccomp filters, so that starting a container neither parses nor compiles a profile.
 //!
-//! A file is named by what it was compiled from, and starts with the hash of the rest: anything
-//! else found there is ignored and replaced. Losing a race or the file costs a compilation.
+//! A file is named after its compilation inputs, and starts with the hash of its remaining content; any other file is ignored and replaced.
+//! A lost race or a lost file only costs a recompilation.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -101,22 +101,22 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_is_found_again_and_damage_is_noticed() {
+    fn seccomp_cache_round_trips_filters_and_ignores_corrupt_files() {
         let directory = tempfile::tempdir().unwrap();
         let (path, key) = (directory.path().join("filters"), filter_cache_key("profile", 5));
         assert_eq!(load_cached_filter(&path, &key), None);
         store_cached_filter(&path, &key, &program());
         assert_eq!(load_cached_filter(&path, &key), Some(program()));
         let file = path.join(&key);
-        let whole = fs::read(&file).unwrap();
-        for damage in 0..whole.len() {
-            let mut broken = whole.clone();
+        let intact = fs::read(&file).unwrap();
+        for damage in 0..intact.len() {
+            let mut broken = intact.clone();
             broken[damage] ^= 1;
             fs::write(&file, &broken).unwrap();
             assert_eq!(load_cached_filter(&path, &key), None, "bit flipped in byte {damage}");
         }
-        for length in [0, 10, 32, 40, whole.len() - 1] {
-            fs::write(&file, &whole[..length]).unwrap();
+        for length in [0, 10, 32, 40, intact.len() - 1] {
+            fs::write(&file, &intact[..length]).unwrap();
             assert_eq!(load_cached_filter(&path, &key), None, "cut off at {length}");
         }
         store_cached_filter(&path, &key, &program());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_differ_with_what_the_filter_depends_on() {
+    fn seccomp_cache_key_depends_on_profile_and_capabilities() {
         assert_ne!(filter_cache_key("a", 1), filter_cache_key("a", 2));
         assert_ne!(filter_cache_key("a", 1), filter_cache_key("b", 1));
         assert_eq!(filter_cache_key("a", 1), filter_cache_key("a", 1));

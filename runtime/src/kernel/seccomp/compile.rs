@@ -33,7 +33,7 @@ const NUMBER_OFFSET: u32 = 0;
 const ARCHITECTURE_OFFSET: u32 = 4;
 const ARGUMENTS_OFFSET: u32 = 16;
 
-/// On x86_64, numbers from here on are those of x32, which is not offered.
+/// On x86_64, system call numbers from here on belong to the x32 ABI, which is not supported.
 const X32: u32 = 0x4000_0000;
 
 /// On 32-bit ARM, numbers from here on are the architecture's private calls, such as `set_tls`.
@@ -46,15 +46,15 @@ fn bpf_instruction(code: u16, jump_true: u8, jump_false: u8, operand: u32) -> Fi
 }
 
 fn parse_syscall_line(line: &str, architecture: Architecture) -> Option<(&str, u32)> {
-    let mut words = line.split(' ');
-    let name = words.next()?;
+    let mut fields = line.split(' ');
+    let name = fields.next()?;
     let column = match architecture {
         Architecture::X86_64 => 0,
         Architecture::X86 => 1,
         Architecture::Aarch64 => 2,
         Architecture::Arm => 3,
     };
-    Some((name, words.nth(column)?.parse().ok()?))
+    Some((name, fields.nth(column)?.parse().ok()?))
 }
 
 /// Compiles for a container with these capabilities.
@@ -83,23 +83,23 @@ pub(super) fn is_notify_return(instruction: &FilterInstruction) -> bool {
     instruction.code == RETURN && instruction.operand == ACTION_NOTIFY
 }
 
-/// What happens to a range of system calls.
+/// The filter's decision for a range of system calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Outcome {
-    /// Checked in turn; the first whose conditions hold decides.
+    /// Checked in order; the first rule whose conditions hold decides.
     rules: Vec<(Vec<Argument>, u32)>,
     otherwise: u32,
 }
 
 fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, architecture: Architecture) -> Program {
-    let mut known: Vec<(&str, u32)> =
+    let mut syscalls: Vec<(&str, u32)> =
         SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture)).collect();
-    known.sort_by_key(|(_, number)| *number);
+    syscalls.sort_by_key(|(_, number)| *number);
     let names: std::collections::HashSet<&str> = profile.syscall_names().collect();
-    let private = known.split_off(known.partition_point(|(_, number)| *number < ARM_PRIVATE));
-    let newest = known.iter().rev().find(|(name, _)| names.contains(name)).map_or(0, |(_, number)| *number);
+    let private = syscalls.split_off(syscalls.partition_point(|(_, number)| *number < ARM_PRIVATE));
+    let newest = syscalls.iter().rev().find(|(name, _)| names.contains(name)).map_or(0, |(_, number)| *number);
 
-    // Start of each range, and what happens in it.
+    // The first system call number of each range, and its outcome.
     let mut ranges: Vec<(u32, Outcome)> = Vec::new();
     let mut add = |start: u32, outcome: Outcome| {
         ranges.pop_if(|(last, _)| *last == start);
@@ -109,7 +109,7 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default: u32, archite
     };
     let plain = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
     add(0, plain(default));
-    for (name, number) in known.iter().filter(|(_, number)| *number <= newest) {
+    for (name, number) in syscalls.iter().filter(|(_, number)| *number <= newest) {
         add(*number, syscall_outcome(rules, name, default));
         add(number + 1, plain(default));
     }
@@ -138,7 +138,7 @@ fn syscall_outcome(rules: &[Rule], name: &str, default: u32) -> Outcome {
             conditional.push((rule.conditions.clone(), rule.action));
         }
     }
-    // What would happen anyway needs no check.
+    // Conditions need no check if all of them lead to the fallback action.
     if conditional.iter().all(|(_, action)| *action == otherwise) {
         conditional.clear();
     }
@@ -154,7 +154,7 @@ fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
             let (left, right) = ranges.split_at(ranges.len() / 2);
             let pivot = right.first().map_or(0, |(start, _)| *start);
             let (left, right) = (compile_binary_search(left), compile_binary_search(right));
-            // Jumps reach 255 instructions; the unconditional one reaches everywhere.
+            // A conditional jump reaches at most 255 instructions; an unconditional jump has no such limit.
             let mut program = match u8::try_from(left.len()) {
                 Ok(length) => vec![bpf_instruction(JUMP_GREATER_OR_EQUAL, length, 0, pivot)],
                 Err(_) => vec![
@@ -182,7 +182,7 @@ fn compile_outcome(outcome: &Outcome) -> Program {
 fn compile_rule(conditions: &[Argument], action: u32) -> Program {
     let mut program = vec![bpf_instruction(RETURN, 0, 0, action)];
     for condition in conditions.iter().rev() {
-        // What is behind this condition, to be skipped when it does not hold.
+        // The instructions after this condition are skipped when it does not hold.
         let mut front = compile_condition(condition, program.len());
         front.append(&mut program);
         program = front;
@@ -190,16 +190,16 @@ fn compile_rule(conditions: &[Argument], action: u32) -> Program {
     program
 }
 
-/// Falls through if the condition holds; otherwise skips `behind` more instructions.
-fn compile_condition(condition: &Argument, behind: usize) -> Program {
+/// Falls through if the condition holds; otherwise skips `skip_len` more instructions.
+fn compile_condition(condition: &Argument, skip_len: usize) -> Program {
     let offset = ARGUMENTS_OFFSET + 8 * u32::from(condition.index);
     // Little-endian: the low half comes first.
     let (low, high) = (bpf_instruction(LOAD, 0, 0, offset), bpf_instruction(LOAD, 0, 0, offset + 4));
-    let (value, behind) = (condition.value, behind as u8);
+    let (value, skip_len) = (condition.value, skip_len as u8);
     let (value_low, value_high) = (value as u32, (value >> 32) as u32);
-    let greater = |code: u16, wanted: bool| {
+    let greater = |code: u16, expected: bool| {
         // Higher half greater: true; lower: false; equal: the lower half decides.
-        let (when_true, when_false) = if wanted { (0, behind) } else { (behind, 0) };
+        let (when_true, when_false) = if expected { (0, skip_len) } else { (skip_len, 0) };
         let to_true = |distance: u8| distance + when_true;
         let to_false = |distance: u8| distance + when_false;
         vec![
@@ -214,26 +214,26 @@ fn compile_condition(condition: &Argument, behind: usize) -> Program {
         Comparison::Equal => {
             vec![
                 high,
-                bpf_instruction(JUMP_EQUAL, 0, 2 + behind, value_high),
+                bpf_instruction(JUMP_EQUAL, 0, 2 + skip_len, value_high),
                 low,
-                bpf_instruction(JUMP_EQUAL, 0, behind, value_low),
+                bpf_instruction(JUMP_EQUAL, 0, skip_len, value_low),
             ]
         }
         Comparison::Unequal => vec![
             high,
             bpf_instruction(JUMP_EQUAL, 0, 2, value_high),
             low,
-            bpf_instruction(JUMP_EQUAL, behind, 0, value_low),
+            bpf_instruction(JUMP_EQUAL, skip_len, 0, value_low),
         ],
         Comparison::MaskedEqual => {
-            let wanted = condition.value_two;
+            let expected = condition.value_two;
             vec![
                 high,
                 bpf_instruction(AND, 0, 0, value_high),
-                bpf_instruction(JUMP_EQUAL, 0, 3 + behind, (wanted >> 32) as u32),
+                bpf_instruction(JUMP_EQUAL, 0, 3 + skip_len, (expected >> 32) as u32),
                 low,
                 bpf_instruction(AND, 0, 0, value_low),
-                bpf_instruction(JUMP_EQUAL, 0, behind, wanted as u32),
+                bpf_instruction(JUMP_EQUAL, 0, skip_len, expected as u32),
             ]
         }
         Comparison::Greater => greater(JUMP_GREATER, true),
@@ -290,7 +290,7 @@ mod tests {
 
     fn number(architecture: Architecture, name: &str) -> u32 {
         let mut lines = SYSCALL_TABLE.lines().filter_map(|line| parse_syscall_line(line, architecture));
-        lines.find(|(known, _)| *known == name).unwrap().1
+        lines.find(|(syscall, _)| *syscall == name).unwrap().1
     }
 
     fn outcome_of(text: &str, set: u64, architecture: Architecture, name: &str, first: u64) -> u32 {
@@ -309,13 +309,13 @@ mod tests {
 
     /// The kernel translates each instruction at each start and exec.
     #[test]
-    fn neighbours_with_one_outcome_are_one_range() {
+    fn default_seccomp_filter_compiles_to_under_500_instructions() {
         let length = compile_profile(&parse(super::super::DEFAULT_PROFILE).unwrap(), DEFAULT_SET).unwrap().len();
         assert!(length < 500, "{length} instructions");
     }
 
     #[test]
-    fn the_default_profile_is_dockers() {
+    fn default_seccomp_profile_allows_and_denies_like_docker() {
         let denied = errno_action(libc::EPERM);
         for (name, first, expected) in [
             ("read", 0, ACTION_ALLOW),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn other_system_call_tables_are_no_way_around() {
+    fn seccomp_filter_is_not_bypassed_through_other_syscall_abis() {
         let denied = errno_action(libc::EPERM);
         let of_32_bit = |name| outcome_of(super::super::DEFAULT_PROFILE, DEFAULT_SET, Architecture::X86, name, 0);
         assert_eq!(of_32_bit("mount"), denied);
@@ -365,7 +365,7 @@ mod tests {
             assert_eq!(run(&program, native, call, [0; 6]), errno_action(libc::ENOSYS));
         }
         assert_eq!(run(&program, 0x1234, 0, [0; 6]), ACTION_KILL_PROCESS);
-        // Calls newer than the profile do not exist; gaps in the table are denied.
+        // System calls newer than the profile return `ENOSYS`; gaps in the table are denied.
         assert_eq!(run(&program, native, 700, [0; 6]), errno_action(libc::ENOSYS));
         assert_eq!(run(&program, native, 400, [0; 6]), denied);
     }
@@ -380,22 +380,25 @@ mod tests {
             errno_action(libc::EPERM),
             Architecture::Arm,
         );
-        let of = |number| run(&program, Architecture::Arm.audit_arch(), number, [0; 6]);
-        assert_eq!([of(3), of(ARM_PRIVATE + 5)], [ACTION_ALLOW; 2]);
-        assert_eq!([of(2), of(ARM_PRIVATE + 2)], [errno_action(libc::EPERM); 2]);
-        assert_eq!(of(700), errno_action(libc::ENOSYS));
+        let action_of = |number| run(&program, Architecture::Arm.audit_arch(), number, [0; 6]);
+        assert_eq!([action_of(3), action_of(ARM_PRIVATE + 5)], [ACTION_ALLOW; 2]);
+        assert_eq!([action_of(2), action_of(ARM_PRIVATE + 2)], [errno_action(libc::EPERM); 2]);
+        assert_eq!(action_of(700), errno_action(libc::ENOSYS));
     }
 
     #[test]
-    fn who_forbids_single_calls_leaves_all_others() {
+    fn seccomp_denylist_profile_allows_unlisted_syscalls() {
         let profile =
             r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"name": "getcwd", "action": "SCMP_ACT_ERRNO"}]}"#;
-        let of = |name| outcome_of(profile, 0, Architecture::X86_64, name, 0);
-        assert_eq!([of("getcwd"), of("statx"), of("read")], [errno_action(libc::EPERM), ACTION_ALLOW, ACTION_ALLOW]);
+        let action_of = |name| outcome_of(profile, 0, Architecture::X86_64, name, 0);
+        assert_eq!(
+            [action_of("getcwd"), action_of("statx"), action_of("read")],
+            [errno_action(libc::EPERM), ACTION_ALLOW, ACTION_ALLOW]
+        );
     }
 
     #[test]
-    fn profiles_with_mistakes_are_refused_with_a_reason() {
+    fn invalid_seccomp_profiles_are_rejected_with_a_reason() {
         let fails = |text: &str| match parse(text).and_then(|profile| compile_profile(&profile, 0)) {
             Ok(_) => panic!("accepted: {text}"),
             Err(error) => error.to_string(),
@@ -408,19 +411,19 @@ mod tests {
     }
 
     #[test]
-    fn conditions_on_one_argument_are_alternatives() {
+    fn seccomp_conditions_on_same_argument_are_alternatives() {
         let profile = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"name": "kill",
             "action": "SCMP_ACT_ERRNO", "errnoRet": 5, "args": [
                 {"index": 0, "value": 3, "op": "SCMP_CMP_EQ"},
                 {"index": 0, "value": 5, "op": "SCMP_CMP_EQ"}]}]}"#;
-        let of = |first| outcome_of(profile, 0, Architecture::X86_64, "kill", first);
-        assert_eq!([of(3), of(4), of(5)], [errno_action(5), ACTION_ALLOW, errno_action(5)]);
+        let action_of = |first| outcome_of(profile, 0, Architecture::X86_64, "kill", first);
+        assert_eq!([action_of(3), action_of(4), action_of(5)], [errno_action(5), ACTION_ALLOW, errno_action(5)]);
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(400))]
         #[test]
-        fn comparisons_are_those_of_64_bit_numbers(
+        fn seccomp_argument_comparisons_use_all_64_bits(
             op in 0..7usize,
             value: u64,
             second: u64,

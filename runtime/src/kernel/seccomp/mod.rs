@@ -46,11 +46,11 @@ pub(crate) fn container_filter(
 
 /// The filter for a process with these capabilities; `None` is no filter.
 pub(crate) fn load_or_compile_filter(
-    wanted: &Seccomp,
+    seccomp: &Seccomp,
     capability_names: &[String],
     directory: &Path,
 ) -> Result<Option<Vec<FilterInstruction>>> {
-    let program = build_filter_allowing_notify(wanted, capability_names, directory)?;
+    let program = build_filter_allowing_notify(seccomp, capability_names, directory)?;
     if program.iter().flatten().any(compile::is_notify_return) {
         return Err(invalid_profile_error(
             "SCMP_ACT_NOTIFY is only supported for OCI bundles, which specify a seccomp agent",
@@ -61,11 +61,11 @@ pub(crate) fn load_or_compile_filter(
 
 /// The same, but allows `SCMP_ACT_NOTIFY` rules, which an [`Agent`] handles.
 pub(crate) fn build_filter_allowing_notify(
-    wanted: &Seccomp,
+    seccomp: &Seccomp,
     capability_names: &[String],
     directory: &Path,
 ) -> Result<Option<Vec<FilterInstruction>>> {
-    let text = match wanted {
+    let text = match seccomp {
         Seccomp::Unconfined => return Ok(None),
         Seccomp::Default => DEFAULT_PROFILE.to_owned(),
         Seccomp::Profile(profile) => profile.to_string(),

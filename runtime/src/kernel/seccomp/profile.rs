@@ -6,7 +6,7 @@ use super::super::capabilities;
 use super::super::error::Result;
 use super::invalid_profile_error;
 
-/// A profile as it is written.
+/// A profile in its JSON form.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Profile {
@@ -90,7 +90,7 @@ pub(super) enum Comparison {
     MaskedEqual,
 }
 
-/// One rule as it applies: all conditions hold, then the action.
+/// A rule that applies to this container: if all conditions hold, the action is taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Rule {
     pub(super) name: String,
@@ -109,7 +109,7 @@ pub(super) enum Architecture {
 }
 
 impl Architecture {
-    /// The one this program runs on.
+    /// The architecture that this binary runs on.
     pub(super) fn native() -> Self {
         if cfg!(target_arch = "aarch64") { Self::Aarch64 } else { Self::X86_64 }
     }
@@ -264,11 +264,11 @@ fn has_capabilities(names: &Option<Vec<String>>, set: u64, all: bool) -> Result<
     let mut any = false;
     for name in names.iter().flatten() {
         // An unknown capability counts as not held.
-        let held = capabilities::parse_capability_name(name).is_ok_and(|number| set & (1 << number) != 0);
-        if all && !held {
+        let in_set = capabilities::parse_capability_name(name).is_ok_and(|number| set & (1 << number) != 0);
+        if all && !in_set {
             return Ok(false);
         }
-        any |= held;
+        any |= in_set;
     }
     Ok(all || any)
 }
@@ -278,8 +278,8 @@ fn kernel_at_least(version: &str) -> Result<bool> {
         let mut numbers = text.split(|letter: char| !letter.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     };
-    let wanted = parse(version).ok_or_else(|| invalid_profile_error(format!("invalid kernel version {version:?}")))?;
+    let minimum = parse(version).ok_or_else(|| invalid_profile_error(format!("invalid kernel version {version:?}")))?;
     let release =
         nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
-    Ok(parse(&release).is_none_or(|running| running >= wanted))
+    Ok(parse(&release).is_none_or(|running| running >= minimum))
 }

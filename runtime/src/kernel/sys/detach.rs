@@ -1,8 +1,8 @@
 //! Spawns a detached (orphaned) process with vfork semantics, without copying the caller's memory.
 //!
-//! The caller may have any number of threads (an async server does), for which fork(2) takes longer than a container's start. So
-//! the new process, and one in between whose end makes it an orphan, run in the caller's memory while that waits, as with
-//! posix_spawn(3): they only make system calls, allocate nothing and take no lock.
+//! The caller may have any number of threads (as an async server does), and fork(2) then takes longer than starting a container. So the new
+//! process, and an intermediate process whose exit orphans it, run in the caller's memory while the caller waits, as with posix_spawn(3):
+//! they only make system calls, allocate nothing and take no lock.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::io;
@@ -20,7 +20,7 @@ use super::check_syscall_result;
 /// The stack size of each of the two processes, in 16-byte words, which is the stack alignment.
 const STACK_WORDS: usize = 4096;
 
-/// What is started.
+/// The program to execute.
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) path: CString,
@@ -29,7 +29,7 @@ pub(crate) struct Program {
     pub(crate) environment: Vec<CString>,
     /// If set, the process gets its own mount namespace, where its executable is bind-mounted read-only over itself,
     /// with these additional flags.
-    pub(crate) sealed: Option<libc::c_ulong>,
+    pub(crate) read_only_bind_flags: Option<libc::c_ulong>,
 }
 
 /// All the memory that the two child processes access.
@@ -42,7 +42,7 @@ struct Shared {
     mask: SigSet,
     /// Where the stack of the new process begins.
     stack: *mut c_void,
-    /// Why the program was not executed; 0 if it was.
+    /// The errno that prevented the exec; 0 on success.
     errno: AtomicI32,
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> 
     let pointers = |texts: &[CString]| texts.iter().map(|text| text.as_ptr()).chain([null()]).collect();
     let mut stacks = Box::<[u128]>::new_uninit_slice(2 * STACK_WORDS);
     let bottom = stacks.as_mut_ptr();
-    // No handler of the caller's may run in its memory on behalf of another process.
+    // Block all signals: the caller's handlers must not run in a child that shares its memory.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
     let shared = Box::new(Shared {
         arguments: pointers(&program.arguments),
@@ -66,7 +66,7 @@ pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> 
     let ended = vfork_run(intermediate_main, bottom.wrapping_add(2 * STACK_WORDS).cast(), &shared).map(wait_for_child);
     mask.thread_set_mask()?;
     if matches!(ended?, Ok(WaitStatus::Signaled(..))) {
-        // The new process may still be at work in them.
+        // Leak the stacks and the shared data: the new process may still be using them.
         std::mem::forget((stacks, shared));
         return Err(io::ErrorKind::Interrupted.into());
     }
@@ -79,13 +79,13 @@ pub(crate) fn spawn_detached(program: Program, streams: [BorrowedFd<'_>; 3]) -> 
 /// Runs `work` in a child that shares this address space. Returns when the child execs or exits.
 fn vfork_run(work: extern "C" fn(*mut c_void) -> c_int, stack: *mut c_void, shared: &Shared) -> io::Result<Pid> {
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: the stack is the child's alone. This thread stands still as long as the child uses it, `shared`, and what is local
-    // to the thread (errno); the child writes to nothing else.
+    // SAFETY: only the child uses the stack. This thread is suspended while the child uses the stack, `shared` and thread-local data
+    // (errno); the child writes to nothing else.
     let child = unsafe { libc::clone(work, stack, flags, std::ptr::from_ref(shared).cast_mut().cast()) };
     check_syscall_result(child.into()).map(|_| Pid::from_raw(child))
 }
 
-/// There is nothing to wait for where the caller ignores SIGCHLD.
+/// If the caller ignores SIGCHLD, there is no child to wait for.
 fn wait_for_child(child: Pid) -> nix::Result<WaitStatus> {
     loop {
         match waitpid(child, None) {
@@ -124,7 +124,7 @@ impl Shared {
             // SAFETY: dup2(2) takes two integers, and this process has a table of descriptors of its own.
             check_syscall_result(unsafe { libc::dup2(stream, standard) }.into())?;
         }
-        if let Some(flags) = self.program.sealed {
+        if let Some(flags) = self.program.read_only_bind_flags {
             // SAFETY: unshare(2) takes an integer.
             check_syscall_result(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
             mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE)?;
@@ -146,9 +146,9 @@ fn reset_signal_handlers() {
         // SAFETY: all zeros are a valid `sigaction`. The first call only writes to it; the second changes this process' own table
         // of handlers. Signals that cannot be handled are refused.
         unsafe {
-            let mut known: libc::sigaction = std::mem::zeroed();
-            libc::sigaction(signal, null(), &raw mut known);
-            if signal == libc::SIGPIPE || ![libc::SIG_DFL, libc::SIG_IGN].contains(&known.sa_sigaction) {
+            let mut current: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, null(), &raw mut current);
+            if signal == libc::SIGPIPE || ![libc::SIG_DFL, libc::SIG_IGN].contains(&current.sa_sigaction) {
                 libc::signal(signal, libc::SIG_DFL);
             }
         }
@@ -170,10 +170,15 @@ mod tests {
 
     use super::*;
 
-    /// What a shell at this path says.
-    fn said(path: &CStr, script: &CStr) -> io::Result<String> {
+    /// Runs `script` with the shell at `path` and returns its output.
+    fn script_output(path: &CStr, script: &CStr) -> io::Result<String> {
         let arguments = [c"sh", c"-c", script].map(CStr::to_owned).to_vec();
-        let program = Program { path: path.to_owned(), arguments, environment: vec![c"A=b".to_owned()], sealed: None };
+        let program = Program {
+            path: path.to_owned(),
+            arguments,
+            environment: vec![c"A=b".to_owned()],
+            read_only_bind_flags: None,
+        };
         let (null, (reader, writer)) = (File::open("/dev/null")?, io::pipe()?);
         spawn_detached(program, [null.as_fd(), writer.as_fd(), writer.as_fd()])?;
         drop(writer);
@@ -181,24 +186,24 @@ mod tests {
     }
 
     #[test]
-    fn a_program_leads_a_session_and_is_nobodys_child() {
-        let said = said(c"/bin/sh", c"set -- $(cat /proc/$$/stat); echo $A $(($6 == $$)) $4").unwrap();
-        let parent = said.strip_prefix("b 1 ").unwrap();
+    fn detached_process_is_session_leader_and_not_a_child_of_the_caller() {
+        let output = script_output(c"/bin/sh", c"set -- $(cat /proc/$$/stat); echo $A $(($6 == $$)) $4").unwrap();
+        let parent = output.strip_prefix("b 1 ").unwrap();
         assert_ne!(parent.trim(), std::process::id().to_string());
     }
 
     #[test]
-    fn what_cannot_be_executed_is_told_and_the_callers_signals_are_as_before() {
+    fn detached_spawn_reports_exec_failure_and_restores_signal_mask() {
         let before = SigSet::thread_get_mask().unwrap();
-        assert_eq!(said(c"/nowhere", c"").unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(script_output(c"/nowhere", c"").unwrap_err().kind(), io::ErrorKind::NotFound);
         assert!(before.iter().eq(SigSet::thread_get_mask().unwrap().iter()));
     }
 
     #[test]
-    fn many_threads_start_programs_at_once() {
+    fn detached_spawn_works_from_concurrent_threads() {
         std::thread::scope(|scope| {
             for _ in 0..8 {
-                scope.spawn(|| (0..20).for_each(|_| assert_eq!(said(c"/bin/sh", c"echo $A").unwrap(), "b\n")));
+                scope.spawn(|| (0..20).for_each(|_| assert_eq!(script_output(c"/bin/sh", c"echo $A").unwrap(), "b\n")));
             }
         });
     }

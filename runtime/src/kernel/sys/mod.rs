@@ -24,7 +24,7 @@ pub(crate) mod terminal;
 /// Which side of a fork this is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fork {
-    /// The process that called; the child's id as the caller sees it.
+    /// The calling process, with the child's PID as the caller sees it.
     Parent(i32),
     /// The new process.
     Child,
@@ -60,13 +60,13 @@ pub(crate) fn fork_sibling() -> io::Result<Fork> {
 /// Limits malloc to two arenas: a per-thread arena would retain the thread's peak usage. Call before starting other
 /// threads.
 pub fn share_heaps() {
-    // SAFETY: mallopt(3) sets a number of the allocator.
+    // SAFETY: mallopt(3) only sets an allocator parameter.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
 }
 
 /// Makes all threads allocate from the main heap, which [`trim_memory`] can shrink.
 pub(crate) fn use_one_heap() {
-    // SAFETY: mallopt(3) sets a number of the allocator.
+    // SAFETY: mallopt(3) only sets an allocator parameter.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
 
@@ -143,22 +143,21 @@ pub(crate) fn set_close_on_exec_from(first: RawFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Closes every descriptor above the standard streams except those in `kept`. Unlike close-on-exec, this also covers
+/// Closes every descriptor above the standard streams except those in `keep_fds`. Unlike close-on-exec, this also covers
 /// the program lookup and processes that never exec.
 ///
 /// The owner of a closed descriptor must already be dropped, or never be dropped.
-pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let mut kept: Vec<RawFd> = kept.iter().map(AsRawFd::as_raw_fd).filter(|fd| *fd > 2).collect();
-    kept.sort_unstable();
+pub(crate) fn close_all_but(keep_fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut keep_fds: Vec<RawFd> = keep_fds.iter().map(AsRawFd::as_raw_fd).filter(|fd| *fd > 2).collect();
+    keep_fds.sort_unstable();
     let mut first = 3;
-    for next in kept.iter().copied().chain([RawFd::MAX]) {
+    for next in keep_fds.iter().copied().chain([RawFd::MAX]) {
         if first < next {
-            // SAFETY: close_range(2) takes three integers; nothing uses these descriptors any more (a rule of every
-            // caller).
+            // SAFETY: close_range(2) takes three integers; every caller guarantees that nothing uses these descriptors any more.
             let closed = unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) };
             if closed < 0 {
                 // Kernels before 5.9 do not know the call.
-                return close_fds_via_proc(&kept);
+                return close_fds_via_proc(&keep_fds);
             }
         }
         first = next.saturating_add(1);
@@ -166,12 +165,13 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     Ok(())
 }
 
-fn close_fds_via_proc(kept: &[RawFd]) -> io::Result<()> {
+fn close_fds_via_proc(keep_fds: &[RawFd]) -> io::Result<()> {
     let numbers = std::fs::read_dir("/proc/self/fd")?
         .map(|entry| Ok(entry?.file_name().to_str().and_then(|name| name.parse().ok())))
         .collect::<io::Result<Vec<Option<RawFd>>>>()?;
-    for fd in numbers.into_iter().flatten().filter(|fd| *fd > 2 && !kept.contains(fd)) {
-        // SAFETY: close(2) takes an integer; as above. The list's own descriptor is closed already: EBADF.
+    for fd in numbers.into_iter().flatten().filter(|fd| *fd > 2 && !keep_fds.contains(fd)) {
+        // SAFETY: close(2) takes an integer, and nothing uses these descriptors any more. The directory listing's descriptor is already
+        // closed, which gives `EBADF`.
         unsafe { libc::close(fd) };
     }
     Ok(())
@@ -213,11 +213,11 @@ pub(crate) fn take_fd_ownership(fd: RawFd) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// Back to what a fresh process has: no blocked signal, every disposition the default. The Rust
-/// runtime ignores SIGPIPE, and exec hands an ignored signal on.
+/// Restores the signal state of a fresh process: nothing blocked, all dispositions default. The Rust runtime ignores SIGPIPE, and an
+/// ignored signal stays ignored across exec.
 pub(crate) fn reset_signals() {
-    // The kernel's struct sigaction, zeroed: SIG_DFL, no flags, an empty mask. By the raw calls,
-    // as the C library keeps its own two signals to itself. SIGKILL and SIGSTOP refuse.
+    // The kernel's struct sigaction, zeroed: `SIG_DFL`, no flags, an empty mask. Raw system calls are needed because the C library reserves
+    // two signals. The call fails for SIGKILL and SIGSTOP.
     let default = [0u64; 4];
     let set_len: usize = 8;
     for signal in 1..=64 {
@@ -310,8 +310,7 @@ pub(crate) fn set_capabilities(effective: u64, permitted: u64, inheritable: u64)
 /// setgroups(2), setresgid(2) and setresuid(2) as raw system calls, since this is the only thread. Without `groups`,
 /// the current groups are kept.
 pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result<()> {
-    // SAFETY: the list of groups outlives the call and its length is its own; the other two take
-    // integers.
+    // SAFETY: the group list outlives the call and is passed with its length; the other two calls take integers.
     unsafe {
         if let Some(groups) = groups {
             check_syscall_result(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()))?;
@@ -322,9 +321,9 @@ pub(crate) fn set_user(uid: u32, gid: u32, groups: Option<&[u32]>) -> io::Result
     Ok(())
 }
 
-/// The user namespace that another namespace belongs to, as of ioctl_ns(2).
+/// The user namespace that owns `namespace`, see ioctl_ns(2).
 pub(crate) fn owning_user_namespace(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    // SAFETY: this request takes nothing beside the descriptor, and makes a new one.
+    // SAFETY: this ioctl takes no argument besides the descriptor, and returns a new descriptor.
     let users = check_syscall_result(unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) }.into())?;
     Ok(take_fd_ownership(users as i32))
 }
@@ -333,7 +332,7 @@ pub(crate) fn owning_user_namespace(namespace: BorrowedFd<'_>) -> io::Result<Own
 pub(crate) fn set_topdir_flag(directory: BorrowedFd<'_>) -> io::Result<()> {
     const TOP: libc::c_int = 0x0002_0000;
     let mut flags: libc::c_int = 0;
-    // SAFETY: the call writes one int, whatever its number says, which outlives it.
+    // SAFETY: despite the size encoded in the ioctl number, the kernel writes one int, which outlives the call.
     check_syscall_result(unsafe { libc::ioctl(directory.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) }.into())?;
     if flags & TOP == 0 {
         flags |= TOP;
@@ -346,7 +345,7 @@ pub(crate) fn set_topdir_flag(directory: BorrowedFd<'_>) -> io::Result<()> {
 
 /// setdomainname(2): the NIS domain name of this process' UTS namespace.
 pub(crate) fn set_domainname(name: &str) -> io::Result<()> {
-    // SAFETY: the name outlives the call, and its length is its own.
+    // SAFETY: the name outlives the call and is passed with its length.
     check_syscall_result(unsafe { libc::setdomainname(name.as_ptr().cast(), name.len()) }.into())?;
     Ok(())
 }
@@ -358,7 +357,7 @@ pub(crate) fn set_loopback_up() -> io::Result<()> {
         ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: libc::IFF_UP as libc::c_short },
     };
     request.ifr_name[..2].copy_from_slice(&[b'l' as libc::c_char, b'o' as libc::c_char]);
-    // Sockets of every kind take it.
+    // The ioctl works on a socket of any family.
     let socket = UnixDatagram::unbound()?;
     // SAFETY: SIOCSIFFLAGS reads a struct ifreq, which outlives the call.
     check_syscall_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) }.into())?;
@@ -380,10 +379,10 @@ pub(crate) struct FilterInstruction {
 }
 
 /// Loads a seccomp filter for this process and all it will execute. Returns the notification descriptor if
-/// `asks_others` is set. `more_flags` are `SECCOMP_FILTER_FLAG_…`.
+/// `with_listener` is set. `more_flags` are `SECCOMP_FILTER_FLAG_…`.
 pub(crate) fn install_seccomp_filter(
     program: &[FilterInstruction],
-    asks_others: bool,
+    with_listener: bool,
     more_flags: libc::c_ulong,
 ) -> io::Result<Option<OwnedFd>> {
     #[repr(C)]
@@ -392,7 +391,7 @@ pub(crate) fn install_seccomp_filter(
         instructions: *const FilterInstruction,
     }
     const SET_MODE_FILTER: libc::c_ulong = 1;
-    // Without it, kernels before 5.16 slow the whole process down for speculation's sake.
+    // Without this flag, kernels before 5.16 enable speculation mitigations that slow down the whole process.
     const FLAG_SPEC_ALLOW: libc::c_ulong = 4;
     const FLAG_NEW_LISTENER: libc::c_ulong = 8;
     let length = libc::c_ushort::try_from(program.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
@@ -403,12 +402,12 @@ pub(crate) fn install_seccomp_filter(
         let result = unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, flags, &raw const program) };
         check_syscall_result(result)
     };
-    let flags = more_flags | if asks_others { FLAG_NEW_LISTENER } else { 0 };
+    let flags = more_flags | if with_listener { FLAG_NEW_LISTENER } else { 0 };
     let loaded = match load(FLAG_SPEC_ALLOW | flags) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => load(flags)?,
         other => other?,
     };
-    Ok(asks_others.then(|| take_fd_ownership(loaded as i32)))
+    Ok(with_listener.then(|| take_fd_ownership(loaded as i32)))
 }
 
 /// Duplicates another process's descriptor with pidfd_getfd(2) (Linux 5.6 and later).
@@ -416,7 +415,7 @@ pub(crate) fn duplicate_process_fd(pid: i32, number: RawFd) -> io::Result<OwnedF
     // SAFETY: pidfd_open(2) takes integers, and makes a descriptor for this process.
     let process =
         take_fd_ownership(check_syscall_result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })? as i32);
-    // SAFETY: so does pidfd_getfd(2); `process` is open for the length of the call.
+    // SAFETY: pidfd_getfd(2) takes integers and returns a new descriptor; `process` stays open during the call.
     let copy = unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) };
     Ok(take_fd_ownership(check_syscall_result(copy)? as i32))
 }
@@ -438,8 +437,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_as_in_its_file_is_given_back() {
-        for (line, is_given) in [
+    fn trim_memory_selects_only_clean_file_mappings() {
+        for (line, is_clean) in [
             ("00200000-0097f000 r--p 00000000 fe:00 10019220                           /usr/local/bin/skep", true),
             ("0097f000-01c91000 r-xp 0077e000 fe:00 10019220                           /usr/local/bin/skep", true),
             ("01c91000-01c9a000 r--p 01a8f000 fe:00 10019220                           /usr/local/bin/skep", false),
@@ -448,12 +447,12 @@ mod tests {
             ("7f6df1a00000-7f6df1a21000 r--p 00000000 00:00 0", false),
             ("7ffd1e5fd000-7ffd1e5ff000 r-xp 00000000 00:00 0                          [vdso]", false),
         ] {
-            assert_eq!(Mapping::parse(line).is_some_and(|mapping| is_clean_file_mapping(&mapping)), is_given, "{line}");
+            assert_eq!(Mapping::parse(line).is_some_and(|mapping| is_clean_file_mapping(&mapping)), is_clean, "{line}");
         }
     }
 
     #[test]
-    fn a_program_goes_on_without_its_pages() {
+    fn process_keeps_running_after_trim_memory() {
         for _ in 0..3 {
             trim_memory();
             let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();

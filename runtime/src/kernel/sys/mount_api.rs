@@ -54,7 +54,7 @@ pub(crate) fn set_attributes(
     (set, clear): (u64, u64),
     users: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
-    let wanted = libc::mount_attr {
+    let attributes = libc::mount_attr {
         attr_set: set,
         attr_clr: clear,
         propagation: 0,
@@ -64,14 +64,14 @@ pub(crate) fn set_attributes(
     if recursive {
         flags |= libc::AT_RECURSIVE;
     }
-    // SAFETY: mount_setattr(2) reads an empty path and a structure of the size that it is told.
+    // SAFETY: mount_setattr(2) reads an empty path and a structure of the size passed.
     let changed = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_raw_fd(),
             c"".as_ptr(),
             flags,
-            &raw const wanted,
+            &raw const attributes,
             size_of::<libc::mount_attr>(),
         )
     };

@@ -54,8 +54,8 @@ enum QuotaCommand {
 
 fn quotactl<T>(call: QuotaCommand, device: &CStr, id: u32, data: &mut T) -> io::Result<()> {
     let command = ((i32::from(b'X') << 8) + call as i32) << 8 | PROJECT_QUOTA_TYPE;
-    // SAFETY: the path is NUL-terminated, and `data` is as large as what this call reads or writes there: a rule of the callers
-    // in this file.
+    // SAFETY: the path is NUL-terminated, and the callers in this file guarantee that `data` is large enough for the command to read or
+    // write.
     let result =
         unsafe { libc::quotactl(command, device.as_ptr(), id as libc::c_int, std::ptr::from_mut(data).cast()) };
     check_syscall_result(result.into())?;
@@ -78,7 +78,7 @@ pub(crate) fn is_project_in_use(device: &CStr, project: u32) -> bool {
         && [quota.space_hard, quota.space_soft, quota.space_used, quota.files_used] != [0; 4]
 }
 
-/// Sets how much a project may take; 0 is without limit.
+/// Sets a project's disk space limit; 0 means unlimited.
 pub(crate) fn set_project_limit(device: &CStr, project: u32, bytes: u64) -> io::Result<()> {
     const VERSION: i8 = 1;
     const PROJECT_QUOTA_FLAG: i8 = 2;
@@ -127,9 +127,9 @@ fn read_fsxattr(file: BorrowedFd<'_>) -> io::Result<Attributes> {
 mod tests {
     use super::*;
 
-    /// The kernel's own sizes: a smaller one would be written past its end.
+    /// The kernel would write past the end of a smaller struct.
     #[test]
-    fn what_the_kernel_reads_and_writes_has_its_size() {
+    fn quota_struct_sizes_match_kernel_abi() {
         assert_eq!((size_of::<Attributes>(), size_of::<Quota>()), (28, 112));
     }
 }

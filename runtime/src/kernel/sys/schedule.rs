@@ -6,7 +6,7 @@ use std::io;
 
 use super::check_syscall_result;
 
-/// How the scheduler treats a process, as of sched_setattr(2). Times are nanoseconds.
+/// Scheduling attributes of a process, see sched_setattr(2). Times are in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Scheduling {
     /// `SCHED_…`
@@ -21,18 +21,18 @@ pub(crate) struct Scheduling {
 }
 
 /// Sets how this process is scheduled.
-pub(crate) fn set_scheduling(wanted: &Scheduling) -> io::Result<()> {
+pub(crate) fn set_scheduling(scheduling: &Scheduling) -> io::Result<()> {
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
-        sched_policy: wanted.policy,
-        sched_flags: wanted.flags,
-        sched_nice: wanted.nice,
-        sched_priority: wanted.priority,
-        sched_runtime: wanted.runtime,
-        sched_deadline: wanted.deadline,
-        sched_period: wanted.period,
+        sched_policy: scheduling.policy,
+        sched_flags: scheduling.flags,
+        sched_nice: scheduling.nice,
+        sched_priority: scheduling.priority,
+        sched_runtime: scheduling.runtime,
+        sched_deadline: scheduling.deadline,
+        sched_period: scheduling.period,
     };
-    // SAFETY: sched_setattr(2) reads a structure that says its own size and outlives the call.
+    // SAFETY: sched_setattr(2) reads a structure that contains its size and outlives the call.
     check_syscall_result(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })?;
     Ok(())
 }
@@ -47,14 +47,14 @@ pub(crate) fn set_io_priority(class: u32, priority: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets the execution domain: `PER_LINUX32` makes uname(2) tell of a 32-bit machine.
+/// Sets the execution domain: `PER_LINUX32` makes uname(2) report a 32-bit machine.
 pub(crate) fn set_personality(personality: u64) -> io::Result<()> {
     // SAFETY: personality(2) takes an integer.
     check_syscall_result(unsafe { libc::personality(personality) }.into())?;
     Ok(())
 }
 
-/// From which nodes a process gets its memory, as of set_mempolicy(2).
+/// The NUMA nodes that a process allocates memory from, see set_mempolicy(2).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MemoryPolicy {
     /// `MPOL_…`, with its flags.
@@ -63,16 +63,16 @@ pub(crate) struct MemoryPolicy {
     pub(crate) nodes: Vec<u64>,
 }
 
-/// Sets from which nodes this process gets its memory.
-pub(crate) fn set_memory_policy(wanted: &MemoryPolicy) -> io::Result<()> {
-    // The kernel looks at one bit less than it is told.
-    let bits = wanted.nodes.len() * 64 + 1;
-    // SAFETY: the kernel reads as many bits as it is told but one, all of the vector.
-    check_syscall_result(unsafe { libc::syscall(libc::SYS_set_mempolicy, wanted.mode, wanted.nodes.as_ptr(), bits) })?;
+/// Sets the NUMA memory policy of this process.
+pub(crate) fn set_memory_policy(policy: &MemoryPolicy) -> io::Result<()> {
+    // The kernel reads one bit less than the count passed.
+    let bits = policy.nodes.len() * 64 + 1;
+    // SAFETY: the kernel reads `bits - 1` bits, which is exactly the vector.
+    check_syscall_result(unsafe { libc::syscall(libc::SYS_set_mempolicy, policy.mode, policy.nodes.as_ptr(), bits) })?;
     Ok(())
 }
 
-/// Lets this process run on every processor that its cgroup allows.
+/// Lets this process run on every CPU that its cgroup allows.
 pub(crate) fn reset_cpu_affinity() -> io::Result<()> {
     set_cpu_affinity(&[u64::MAX; CPU_MASK_WORDS])
 }
@@ -80,9 +80,9 @@ pub(crate) fn reset_cpu_affinity() -> io::Result<()> {
 /// Mask size for more CPUs than any kernel supports; the kernel ignores CPUs that do not exist.
 pub(crate) const CPU_MASK_WORDS: usize = 128;
 
-/// Lets this process run on those processors whose bits are set, as far as its cgroup allows.
+/// Lets this process run on the CPUs whose bits are set, as far as its cgroup allows.
 pub(crate) fn set_cpu_affinity(set: &[u64]) -> io::Result<()> {
-    // SAFETY: the kernel reads as many bytes as it is told, all of the slice; 0 is this process.
+    // SAFETY: the kernel reads the number of bytes passed, which is exactly the slice; PID 0 is this process.
     check_syscall_result(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(set), set.as_ptr()) })?;
     Ok(())
 }

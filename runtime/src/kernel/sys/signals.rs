@@ -21,10 +21,10 @@ pub(crate) fn block_all() -> io::Result<()> {
 pub(crate) fn wait_for_signal() -> io::Result<i32> {
     let none = std::ptr::null_mut::<u64>();
     loop {
-        // SAFETY: the kernel reads a set of 64 signals; with null pointers it tells nothing more, and waits without end.
-        let taken =
+        // SAFETY: the kernel reads a set of 64 signals; with null pointers it writes no siginfo and waits without a timeout.
+        let received =
             unsafe { libc::syscall(libc::SYS_rt_sigtimedwait, &raw const ALL_SIGNALS, none, none, size_of::<u64>()) };
-        match check_syscall_result(taken) {
+        match check_syscall_result(received) {
             Ok(signal) => return Ok(signal as i32),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),

@@ -98,12 +98,12 @@ impl LogSweeper {
         self.used_bytes = entries.iter().map(Entry::bytes).sum();
         self.used_inodes = entries.len() as u64 * INODES_PER_ENTRY;
         let (lacking_bytes, lacking_inodes) = (space.excess(self.used_bytes), inodes.excess(self.used_inodes));
-        let room = self.used_bytes - lacking_bytes;
+        let budget = self.used_bytes - lacking_bytes;
         let count = (entries.len() as u64).saturating_sub(lacking_inodes.div_ceil(INODES_PER_ENTRY));
         if lacking_bytes > 0 || lacking_inodes > 0 {
             tracing::warn!(lacking_bytes, lacking_inodes, "deleting archived task logs: the disk is nearly full");
         }
-        evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), room.min(limits.max_bytes)));
+        evictions.extend(choose_evictions(entries, count.min(ENTRIES_MAX), budget.min(limits.max_bytes)));
         // One file that cannot be deleted does not keep the others.
         let mut outcome = archive.delete_abandoned(&incomplete);
         for eviction in evictions {

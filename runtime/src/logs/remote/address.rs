@@ -40,14 +40,14 @@ impl Address {
                 None => format!("please provide {option} as proto://host:port"),
             })
         };
-        let (protocol, place) = text.split_once("://").ok_or_else(invalid)?;
-        let host = || Host::parse(place, port).ok_or_else(invalid);
+        let (protocol, location) = text.split_once("://").ok_or_else(invalid)?;
+        let host = || Host::parse(location, port).ok_or_else(invalid);
         Ok(match protocol {
             "udp" => Self::Udp(host()?),
             "tcp" => Self::Tcp(host()?),
             "tcp+tls" => Self::Tls(host()?),
-            "unix" if place.starts_with('/') => Self::Unix(place.into()),
-            "unixgram" if place.starts_with('/') => Self::Unixgram(place.into()),
+            "unix" if location.starts_with('/') => Self::Unix(location.into()),
+            "unixgram" if location.starts_with('/') => Self::Unixgram(location.into()),
             _ => return Err(invalid()),
         })
     }
@@ -55,7 +55,7 @@ impl Address {
 
 impl Host {
     /// Reads `NAME[:PORT]`; an IPv6 address is in brackets.
-    pub(super) fn parse(text: &str, usual: Option<u16>) -> Option<Self> {
+    pub(super) fn parse(text: &str, default_port: Option<u16>) -> Option<Self> {
         let text = text.split('/').next().unwrap_or_default();
         let (name, port) = match text.strip_prefix('[') {
             Some(rest) => {
@@ -64,7 +64,7 @@ impl Host {
             }
             None => text.rsplit_once(':').map_or((text, None), |(name, port)| (name, Some(port))),
         };
-        let port = port.map_or(usual, |port| port.parse().ok())?;
+        let port = port.map_or(default_port, |port| port.parse().ok())?;
         (!name.is_empty() && !name.contains(|c: char| c.is_whitespace())).then(|| Self { name: name.to_owned(), port })
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read() {
+    fn remote_log_addresses_are_parsed() {
         let read = |text| Address::parse("syslog-address", text, Some(514)).map_err(|error| error.to_string());
         let host = |name: &str, port| Host { name: name.to_owned(), port };
         for (text, expected) in [
@@ -91,8 +91,8 @@ mod tests {
         for bad in
             ["", "10.0.0.1:514", "http://a", "tcp://", "tcp://a:port", "tcp://a:99999", "unix://log", "tcp://[::1"]
         {
-            let words = format!("syslog-address should be in form proto://address, got {bad}");
-            assert_eq!(read(bad), Err(words), "{bad}");
+            let message = format!("syslog-address should be in form proto://address, got {bad}");
+            assert_eq!(read(bad), Err(message), "{bad}");
         }
         assert!(Address::parse("gelf-address", "udp://a", None).is_err());
     }

@@ -19,7 +19,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// TLS settings: the trusted authorities and the client certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tls {
-    /// Certificate authorities beside the system's.
+    /// Certificate authorities in addition to the system's.
     pub(super) authorities: Option<PathBuf>,
     pub(super) certificate: Option<PathBuf>,
     pub(super) key: Option<PathBuf>,
@@ -36,9 +36,9 @@ pub(super) enum Connection {
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-fn dial_error(network: &str, place: &dyn std::fmt::Display) -> impl Fn(io::Error) -> io::Error {
-    let place = format!("dial {network} {place}");
-    move |error| io::Error::new(error.kind(), format!("{place}: {error}"))
+fn dial_error(network: &str, target: &dyn std::fmt::Display) -> impl Fn(io::Error) -> io::Error {
+    let target = format!("dial {network} {target}");
+    move |error| io::Error::new(error.kind(), format!("{target}: {error}"))
 }
 
 impl Host {
@@ -161,7 +161,7 @@ impl Connection {
         }
     }
 
-    /// Whether the other side has not hung up: what is written after that is lost without an error.
+    /// Whether the peer has not closed the connection; data written after a close is lost without an error.
     pub(super) fn is_open(&mut self) -> bool {
         if matches!(self, Self::Udp(..) | Self::Datagrams(_)) {
             return true;
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn over_tls_only_who_is_believed_gets_anything() {
+    fn tls_log_connection_sends_only_to_a_trusted_collector() {
         let directory = tempfile::tempdir().unwrap();
         let authority = directory.path().join("ca.pem");
         let key = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -240,16 +240,16 @@ mod tests {
     }
 
     #[test]
-    fn who_has_hung_up_is_known_before_anything_is_lost() {
+    fn closed_collector_connection_is_detected_before_sending() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = Host { name: "127.0.0.1".to_owned(), port: listener.local_addr().unwrap().port() };
         let mut connection = Connection::open(&Address::Tcp(host), &Tls::default()).unwrap();
-        let (mut far, _) = listener.accept().unwrap();
+        let (mut server, _) = listener.accept().unwrap();
         assert!(connection.is_open());
         connection.send(b"hello").unwrap();
-        far.read_exact(&mut [0; 5]).unwrap();
-        drop(far);
-        // Blocks until the end has arrived.
+        server.read_exact(&mut [0; 5]).unwrap();
+        drop(server);
+        // Blocks until EOF arrives.
         assert_eq!(connection.read(&mut [0; 1]).unwrap(), 0);
         assert!(!connection.is_open());
     }

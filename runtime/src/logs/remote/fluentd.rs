@@ -25,7 +25,7 @@ pub(crate) struct Fluentd {
     /// The fields common to all of a container's messages.
     record: BTreeMap<String, String>,
     is_async: bool,
-    /// Bytes.
+    /// The buffer size in bytes.
     buffer: u64,
     retry_wait_ms: u64,
     max_retries: Option<u32>,
@@ -50,7 +50,7 @@ struct AckResponse {
 }
 
 impl Fluentd {
-    /// Reads its options.
+    /// Parses the driver's options.
     ///
     /// # Errors
     /// An option is invalid.
@@ -62,20 +62,20 @@ impl Fluentd {
     ) -> Result<Self> {
         let (new, old) = (options.take_bool("fluentd-async")?, options.take_bool("fluentd-async-connect")?);
         if new.is_some() && old.is_some() {
-            let words = "conflicting options: cannot specify both 'fluentd-async' and 'fluentd-async-connect'";
-            return Err(Error::InvalidConfig(words.to_owned()));
+            let message = "conflicting options: cannot specify both 'fluentd-async' and 'fluentd-async-connect'";
+            return Err(Error::InvalidConfig(message.to_owned()));
         }
         let reconnect = options.take_duration_ms("fluentd-async-reconnect-interval")?.unwrap_or(0);
         if reconnect != 0 && !(100..=10_000).contains(&reconnect) {
-            let words = "invalid value for fluentd-async-reconnect-interval: it must be between 100ms and 10s";
-            return Err(Error::InvalidConfig(words.to_owned()));
+            let message = "invalid value for fluentd-async-reconnect-interval: it must be between 100ms and 10s";
+            return Err(Error::InvalidConfig(message.to_owned()));
         }
-        let own = [("container_id", subject.id.to_owned()), ("container_name", format!("/{}", subject.name))];
-        let own = own.map(|(name, value)| (name.to_owned(), value));
+        let standard = [("container_id", subject.id.to_owned()), ("container_name", format!("/{}", subject.name))];
+        let standard = standard.map(|(name, value)| (name.to_owned(), value));
         Ok(Self {
             address: parse_address(options.take("fluentd-address"))?,
             tag,
-            record: own.into_iter().chain(attributes).collect(),
+            record: standard.into_iter().chain(attributes).collect(),
             is_async: new.or(old).unwrap_or(false),
             buffer: options.take_byte_size("fluentd-buffer-limit")?.unwrap_or(1 << 20),
             retry_wait_ms: options.take_duration_ms("fluentd-retry-wait")?.unwrap_or(1000),
@@ -120,14 +120,14 @@ impl Fluentd {
 fn parse_address(text: Option<&str>) -> Result<Address> {
     let text = text.unwrap_or("127.0.0.1");
     let invalid = || Error::InvalidConfig(format!("invalid fluentd-address {text}"));
-    let host = |place: &str| {
-        let default_host = if place.rfind(':') == Some(0) { "127.0.0.1" } else { "" };
-        Host::parse(&format!("{default_host}{place}"), Some(PORT)).ok_or_else(invalid)
+    let host = |location: &str| {
+        let default_host = if location.rfind(':') == Some(0) { "127.0.0.1" } else { "" };
+        Host::parse(&format!("{default_host}{location}"), Some(PORT)).ok_or_else(invalid)
     };
     match text.split_once("://") {
         None => host(text).map(Address::Tcp),
-        Some(("tcp", place)) if place.starts_with(':') => host(place).map(Address::Tcp),
-        Some(("tls", place)) => host(place).map(Address::Tls),
+        Some(("tcp", location)) if location.starts_with(':') => host(location).map(Address::Tcp),
+        Some(("tls", location)) => host(location).map(Address::Tls),
         Some(_) => match Address::parse("fluentd-address", text, Some(PORT))? {
             address @ (Address::Tcp(_) | Address::Unix(_)) => Ok(address),
             Address::Tls(_) | Address::Udp(_) | Address::Unixgram(_) => Err(invalid()),
@@ -147,13 +147,13 @@ impl Driver for Fluentd {
         let (packed, chunk) = self.encode_forward_message(message)?;
         connection.send(&packed)?;
         let Some(chunk) = chunk else { return Ok(()) };
-        let (mut answer, mut length) = ([0; ACK_LEN_MAX], 0);
+        let (mut response, mut length) = ([0; ACK_LEN_MAX], 0);
         while length < ACK_LEN_MAX {
-            match connection.read(&mut answer[length..])? {
+            match connection.read(&mut response[length..])? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 count => length += count,
             }
-            if let Ok(AckResponse { ack }) = rmp_serde::from_slice(&answer[..length]) {
+            if let Ok(AckResponse { ack }) = rmp_serde::from_slice(&response[..length]) {
                 return if ack == chunk { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) };
             }
         }
@@ -191,7 +191,7 @@ mod tests {
     type Packed<T> = (String, T, BTreeMap<String, String>, BTreeMap<String, String>);
 
     #[test]
-    fn a_message_is_a_tag_a_time_and_a_record() {
+    fn fluentd_message_has_tag_time_and_record() {
         let fluentd = fluentd(&[("tag", "t"), ("labels", "tier")]);
         let (packed, chunk) = fluentd.encode_forward_message(&message("hello")).unwrap();
         let (tag, time, record, options): Packed<i64> = rmp_serde::from_slice(&packed).unwrap();
@@ -207,34 +207,34 @@ mod tests {
     }
 
     #[test]
-    fn a_time_may_have_nanoseconds() {
+    fn fluentd_sub_second_precision_encodes_nanoseconds() {
         let fluentd = fluentd(&[("tag", "t"), ("fluentd-sub-second-precision", "true")]);
         let (packed, _) = fluentd.encode_forward_message(&message("hello")).unwrap();
-        // An array of four, "t", and the type 0 with eight bytes.
+        // MessagePack: a four-element array, the tag "t", and extension type 0 with eight bytes.
         let expected =
             [&[0x94, 0xa1, b't', 0xd7, 0][..], &1_767_323_045_u32.to_be_bytes(), &678_901_234_u32.to_be_bytes()];
         assert!(packed.starts_with(&expected.concat()), "{packed:x?}");
     }
 
     #[test]
-    fn a_message_is_sent_when_it_is_confirmed() {
+    fn fluentd_send_succeeds_only_with_matching_ack() {
         let fluentd = fluentd(&[("fluentd-request-ack", "true")]);
         for is_right in [true, false] {
-            let (near, mut far) = UnixStream::pair().unwrap();
+            let (client_end, mut server_end) = UnixStream::pair().unwrap();
             let server = std::thread::spawn(move || {
                 let mut buffer = vec![0; 4096];
-                let length = far.read(&mut buffer).unwrap();
+                let length = server_end.read(&mut buffer).unwrap();
                 let (_, _, _, options): Packed<i64> = rmp_serde::from_slice(&buffer[..length]).unwrap();
                 let id = if is_right { options["chunk"].clone() } else { "another".to_owned() };
-                far.write_all(&rmp_serde::to_vec(&BTreeMap::from([("ack", id)])).unwrap()).unwrap();
+                server_end.write_all(&rmp_serde::to_vec(&BTreeMap::from([("ack", id)])).unwrap()).unwrap();
             });
-            assert_eq!(fluentd.send(&mut Connection::Unix(near), &message("hello")).is_ok(), is_right);
+            assert_eq!(fluentd.send(&mut Connection::Unix(client_end), &message("hello")).is_ok(), is_right);
             server.join().unwrap();
         }
     }
 
     #[test]
-    fn it_waits_as_long_as_it_is_told() {
+    fn fluentd_read_and_write_timeouts_are_applied() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         let _listener = UnixListener::bind(&path).unwrap();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn its_options_are_dockers() {
+    fn fluentd_options_match_docker() {
         let host = |name: &str, port| Address::Tcp(Host { name: name.to_owned(), port });
         assert_eq!(fluentd(&[]).address, host("127.0.0.1", 24224));
         assert_eq!(fluentd(&[("fluentd-address", "log:1")]).address, host("log", 1));
@@ -261,7 +261,7 @@ mod tests {
             Address::Tls(Host { name: "log".to_owned(), port: 24224 })
         );
         assert_eq!(fluentd(&[("fluentd-address", "unix:///f.sock")]).address, Address::Unix("/f.sock".into()));
-        let patience = fluentd(&[
+        let configured = fluentd(&[
             ("fluentd-async", "true"),
             ("fluentd-buffer-limit", "2m"),
             ("fluentd-retry-wait", "250ms"),
@@ -275,7 +275,7 @@ mod tests {
             attempts: Some(5),
             renew: Some(Duration::from_secs(2)),
         };
-        assert_eq!(patience.patience(), expected);
+        assert_eq!(configured.patience(), expected);
         for bad in [
             &[("fluentd-address", "udp://a")][..],
             &[("fluentd-async", "true"), ("fluentd-async-connect", "true")],

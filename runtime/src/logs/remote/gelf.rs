@@ -17,7 +17,7 @@ use crate::logs::LogStream;
 use crate::logs::attributes::ContainerInfo;
 use crate::logs::options::Options;
 
-/// Bytes of a message in one datagram, as Graylog's own clients cut it.
+/// Message bytes per datagram, the chunk size of Graylog's own clients.
 const CHUNK: usize = 1408;
 /// The receiver discards a message with more chunks.
 const CHUNKS_MAX: usize = 128;
@@ -35,7 +35,7 @@ enum CompressionType {
 pub(crate) struct Gelf {
     address: Address,
     packing: CompressionType,
-    /// 0 to 9.
+    /// The compression level, 0 to 9.
     level: u32,
     attempts: u32,
     delay_s: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Gelf {
 }
 
 impl Gelf {
-    /// Reads its options.
+    /// Parses the driver's options.
     ///
     /// # Errors
     /// An option is invalid, or belongs to the other protocol.
@@ -55,9 +55,9 @@ impl Gelf {
         tag: String,
         attributes: BTreeMap<String, String>,
     ) -> Result<Self> {
-        let refuse = |words: &str| Err(Error::InvalidConfig(words.to_owned()));
+        let reject = |message: &str| Err(Error::InvalidConfig(message.to_owned()));
         let Some(address) = options.take("gelf-address") else {
-            return refuse("gelf-address is a required parameter");
+            return reject("gelf-address is a required parameter");
         };
         let address = Address::parse("gelf-address", address, None)?;
         let packing = options.take_parsed("gelf-compression-type", |value| match value {
@@ -74,15 +74,15 @@ impl Gelf {
             (options.take_integer("gelf-tcp-max-reconnect")?, options.take_integer("gelf-tcp-reconnect-delay")?);
         match address {
             Address::Udp(_) if attempts.or(delay).is_some() => {
-                return refuse("\"gelf-tcp-max-reconnect\" and \"gelf-tcp-reconnect-delay\" are only valid for TCP");
+                return reject("\"gelf-tcp-max-reconnect\" and \"gelf-tcp-reconnect-delay\" are only valid for TCP");
             }
             Address::Tcp(_) if packing.is_some() || level.is_some() => {
-                return refuse("compression is only supported on UDP");
+                return reject("compression is only supported on UDP");
             }
             Address::Udp(_) | Address::Tcp(_) => {}
-            _ => return refuse("gelf: endpoint needs to be TCP or UDP"),
+            _ => return reject("gelf: endpoint needs to be TCP or UDP"),
         }
-        let own = [
+        let standard = [
             ("_container_id", subject.id.to_owned()),
             ("_container_name", subject.name.to_owned()),
             ("_image_id", subject.image_id.to_owned()),
@@ -91,7 +91,7 @@ impl Gelf {
             ("_tag", tag),
             ("_created", subject.created.to_string()),
         ];
-        let own = own.map(|(name, value)| (name.to_owned(), value));
+        let standard = standard.map(|(name, value)| (name.to_owned(), value));
         let chosen = attributes.into_iter().map(|(name, value)| (format!("_{}", name.trim_start_matches('_')), value));
         Ok(Self {
             address,
@@ -100,22 +100,22 @@ impl Gelf {
             attempts: attempts.unwrap_or(3),
             delay_s: delay.unwrap_or(1).into(),
             host: subject.host.to_owned(),
-            fields: own.into_iter().chain(chosen).collect(),
+            fields: standard.into_iter().chain(chosen).collect(),
         })
     }
 
     fn encode_json(&self, message: &Message<'_>) -> Vec<u8> {
         let level = if message.stream == LogStream::Stderr { 3 } else { 6 };
-        let own: [(&str, Value); 5] = [
+        let standard: [(&str, Value); 5] = [
             ("version", "1.1".into()),
             ("host", self.host.as_str().into()),
             ("short_message", message.text.into()),
             ("timestamp", (message.time.as_millisecond() as f64 / 1000.0).into()),
             ("level", level.into()),
         ];
-        let own = own.into_iter().map(|(name, value)| (name.to_owned(), value));
+        let standard = standard.into_iter().map(|(name, value)| (name.to_owned(), value));
         let fields = self.fields.iter().map(|(name, value)| (name.clone(), value.as_str().into()));
-        Value::Object(own.chain(fields).collect::<Map<_, _>>()).to_string().into_bytes()
+        Value::Object(standard.chain(fields).collect::<Map<_, _>>()).to_string().into_bytes()
     }
 
     fn compress(&self, json: Vec<u8>) -> io::Result<Vec<u8>> {
@@ -193,14 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_dockers_fields_however_it_is_packed() {
+    fn gelf_message_has_docker_fields_with_any_compression() {
         let expected = gelf(&[("env", "STAGE")]).encode_json(&message("hello"));
-        let said: Value = serde_json::from_slice(&expected).unwrap();
+        let decoded: Value = serde_json::from_slice(&expected).unwrap();
         assert_eq!(
-            (&said["short_message"], &said["level"], &said["_STAGE"]),
+            (&decoded["short_message"], &decoded["level"], &decoded["_STAGE"]),
             (&"hello".into(), &6.into(), &"prod".into())
         );
-        assert_eq!((&said["_command"], &said["timestamp"]), (&"/entry serve -v".into(), &1_767_323_045.678.into()));
+        assert_eq!(
+            (&decoded["_command"], &decoded["timestamp"]),
+            (&"/entry serve -v".into(), &1_767_323_045.678.into())
+        );
         let packed = |packing| gelf(&[("gelf-compression-type", packing)]).compress(expected.clone()).unwrap();
         let (mut one, mut two) = (Vec::new(), Vec::new());
         GzDecoder::new(packed("gzip").as_slice()).read_to_end(&mut one).unwrap();
@@ -209,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_comes_in_parts() {
+    fn long_gelf_message_is_split_into_udp_chunks() {
         assert_eq!(split_into_udp_chunks(b"short", [7; 8]), [b"short"]);
         let long: Vec<u8> = (0..CHUNK * 2 + 5).map(|index| index as u8).collect();
         let parts = split_into_udp_chunks(&long, [7; 8]);
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_the_other_protocol_is_refused() {
+    fn invalid_or_wrong_protocol_gelf_options_are_rejected() {
         for bad in [
             &[][..],
             &[("gelf-address", "udp://a")],

@@ -26,7 +26,7 @@ pub(crate) struct Journald {
     fields: BTreeMap<String, String>,
 }
 
-/// Fields are named in capitals, digits and underscores, and begin with none of the latter.
+/// Journal field names consist of capitals, digits and underscores, and must not start with an underscore.
 fn sanitize_field_name(name: &str) -> String {
     let name = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     name.trim_start_matches('_').to_owned()
@@ -46,7 +46,7 @@ fn append_field(datagram: &mut Vec<u8>, name: &str, value: &str) {
 
 impl Journald {
     pub(super) fn new(subject: ContainerInfo<'_>, tag: String, attributes: BTreeMap<String, String>) -> Self {
-        let own = [
+        let standard = [
             ("CONTAINER_ID", short_id(subject.id)),
             ("CONTAINER_ID_FULL", subject.id),
             ("CONTAINER_NAME", subject.name),
@@ -54,9 +54,9 @@ impl Journald {
             ("IMAGE_NAME", subject.image),
             ("SYSLOG_IDENTIFIER", &tag),
         ];
-        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let standard = standard.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let chosen = attributes.into_iter().map(|(name, value)| (sanitize_field_name(&name), value));
-        Self { fields: own.into_iter().chain(chosen).filter(|(name, _)| !name.is_empty()).collect() }
+        Self { fields: standard.into_iter().chain(chosen).filter(|(name, _)| !name.is_empty()).collect() }
     }
 
     fn encode_datagram(&self, message: &Message<'_>) -> Vec<u8> {
@@ -133,10 +133,10 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_dockers() {
+    fn journald_fields_match_docker() {
         let journald = journald(&[("labels", "com.x.team"), ("tag", "{{.Name}}")]);
         let piece = Some(PartialLine { id: "p", ordinal: 2, last: false });
-        let said = String::from_utf8(journald.encode_datagram(&Message { piece, ..message("two") })).unwrap();
+        let encoded = String::from_utf8(journald.encode_datagram(&Message { piece, ..message("two") })).unwrap();
         let id = "0123456789abcdef".repeat(4);
         let expected = format!(
             "PRIORITY=6\nMESSAGE=two\nCOM_X_TEAM=a\nCONTAINER_ID=0123456789ab\nCONTAINER_ID_FULL={id}\nCONTAINER_NAME=web\n\
@@ -144,7 +144,7 @@ mod tests {
              CONTAINER_LOG_EPOCH=e\nCONTAINER_LOG_ORDINAL=1\nCONTAINER_PARTIAL_ID=p\nCONTAINER_PARTIAL_ORDINAL=2\n\
              CONTAINER_PARTIAL_LAST=false\nCONTAINER_PARTIAL_MESSAGE=true\n"
         );
-        assert_eq!(said, expected);
+        assert_eq!(encoded, expected);
         let mut datagram = Vec::new();
         append_field(&mut datagram, "A", "b\nc");
         assert_eq!(datagram, b"A\n\x03\0\0\0\0\0\0\0b\nc\n");
@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn what_no_datagram_holds_comes_as_a_file() {
-        let (near, far) = UnixDatagram::pair().unwrap();
+    fn oversized_journald_entry_is_sent_as_a_file_descriptor() {
+        let (client_end, server_end) = UnixDatagram::pair().unwrap();
         let text = "x".repeat(4 << 20);
-        journald(&[]).send(&mut Connection::Datagrams(near), &message(&text)).unwrap();
+        journald(&[]).send(&mut Connection::Datagrams(client_end), &message(&text)).unwrap();
         let mut space = nix::cmsg_space!([RawFd; 1]);
         let mut part = [0; 16];
         let mut parts = [IoSliceMut::new(&mut part)];
-        let received = recvmsg::<()>(far.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::empty()).unwrap();
+        let received = recvmsg::<()>(server_end.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::empty()).unwrap();
         let Some(ControlMessageOwned::ScmRights(files)) = received.cmsgs().unwrap().next() else { unreachable!() };
         let mut file = std::fs::File::from(crate::kernel::sys::take_fd_ownership(files[0]));
         file.rewind().unwrap();

@@ -88,7 +88,7 @@ impl Remote {
 struct Message<'a> {
     time: Timestamp,
     stream: LogStream,
-    /// Without the end of the line.
+    /// The text, without the trailing newline.
     text: &'a str,
     /// Set if the line is too long for one entry.
     piece: Option<PartialLine<'a>>,
@@ -98,12 +98,12 @@ struct Message<'a> {
     number: u64,
 }
 
-/// Which part of a line an entry is.
+/// The position of an entry within a line that was split.
 #[derive(Debug, Clone, Copy)]
 struct PartialLine<'a> {
     /// The ID shared by all parts of the line.
     id: &'a str,
-    /// 1 is the first.
+    /// The part number, starting at 1.
     ordinal: u64,
     last: bool,
 }
@@ -129,7 +129,7 @@ struct RetryPolicy {
     later: bool,
     /// The buffer size, in bytes.
     buffer: usize,
-    /// The time before the second attempt; it grows with each.
+    /// The delay before the first retry; it grows with each attempt.
     delay: Duration,
     /// The number of attempts before buffered entries are dropped; `None` retries forever.
     attempts: Option<u32>,
@@ -143,12 +143,12 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Stores and forwards a container's log; returns the process's exit code. `again`: this replaces an earlier process,
+/// Stores and forwards a container's log; returns the process's exit code. `is_restart`: this replaces an earlier process,
 /// so the collector does not have to be reachable yet.
-pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
+pub(crate) fn main(roots: &Roots, id: &str, is_restart: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
     let launch = Launch::load(&roots.container_paths(id)).map_err(|error| DisplayChain(&error).to_string());
-    match launch.and_then(|launch| open_outputs(launch, again)) {
+    match launch.and_then(|launch| open_outputs(launch, is_restart)) {
         Ok((file, queue)) => {
             crate::kernel::trim_memory();
             (&input).write_all(b"\n").ok();
@@ -162,13 +162,13 @@ pub(crate) fn main(roots: &Roots, id: &str, again: bool) -> i32 {
     }
 }
 
-fn open_outputs(launch: Launch, again: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
-    let queue = launch.log.remote.clone().map(|remote| sender::spawn_sender_thread(remote, again)).transpose();
+fn open_outputs(launch: Launch, is_restart: bool) -> Result<(Option<LogFile>, Option<Arc<Queue>>), String> {
+    let queue = launch.log.remote.clone().map(|remote| sender::spawn_sender_thread(remote, is_restart)).transpose();
     let queue = queue.map_err(|error| error.to_string())?;
     Ok((launch.log.file_settings().map(LogFile::new), queue))
 }
 
-/// Passes entries on until there are none any more.
+/// Forwards entries until the input ends.
 fn forward_entries(input: UnixStream, mut file: Option<LogFile>, queue: &Option<Arc<Queue>>) {
     let (mut input, mut line) = (BufReader::new(input), Vec::new());
     while input.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {

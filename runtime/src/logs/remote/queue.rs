@@ -10,15 +10,15 @@ use crate::logs::entry::LogEntry;
 /// An entry's memory overhead in addition to its text, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// Entries on their way from one thread to another.
+/// A queue of entries between two threads.
 #[derive(Debug)]
 pub(super) struct Queue {
     state: Mutex<State>,
     changed: Condvar,
     /// The capacity, in bytes.
-    room: usize,
+    capacity: usize,
     /// How long the consumer may stall before the collector counts as down.
-    patience: Duration,
+    stall_timeout: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -31,14 +31,14 @@ struct State {
     ended: bool,
     /// The queue is closed, and all entries are sent or dropped.
     done: bool,
-    /// Entries that did not fit, or were given up, since the last one that was added.
+    /// The number of entries dropped or abandoned since the last one that was queued.
     lost: u64,
 }
 
 /// An entry taken from the queue.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct QueuedEntry {
-    /// Entries that are missing before it.
+    /// The number of entries lost before this one.
     pub(super) lost: u64,
     pub(super) entry: LogEntry,
 }
@@ -48,33 +48,34 @@ fn entry_size(entry: &LogEntry) -> usize {
 }
 
 impl Queue {
-    pub(super) fn new(room: usize, patience: Duration) -> Self {
-        Self { state: Mutex::default(), changed: Condvar::new(), room, patience }
+    pub(super) fn new(capacity: usize, stall_timeout: Duration) -> Self {
+        Self { state: Mutex::default(), changed: Condvar::new(), capacity, stall_timeout }
     }
 
     fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while `condition` holds, no longer than `patience`.
+    /// Waits while `condition` holds, no longer than `timeout`.
     fn wait_while_with_timeout<'a>(
         &self,
         state: MutexGuard<'a, State>,
-        patience: Duration,
+        timeout: Duration,
         condition: impl FnMut(&mut State) -> bool,
     ) -> MutexGuard<'a, State> {
-        self.changed.wait_timeout_while(state, patience, condition).unwrap_or_else(PoisonError::into_inner).0
+        self.changed.wait_timeout_while(state, timeout, condition).unwrap_or_else(PoisonError::into_inner).0
     }
 
     /// Adds an entry. If the queue is full, waits for the consumer; if the collector is down, drops the entry.
     pub(super) fn push(&self, entry: LogEntry) {
         let size = entry_size(&entry);
-        let is_full = |state: &State| !state.entries.is_empty() && state.bytes + size > self.room;
+        let is_full = |state: &State| !state.entries.is_empty() && state.bytes + size > self.capacity;
         let mut state = self.lock_state();
         while is_full(&state) && !state.down {
             let count = state.entries.len();
-            state =
-                self.wait_while_with_timeout(state, self.patience, |state| state.entries.len() == count && !state.down);
+            state = self.wait_while_with_timeout(state, self.stall_timeout, |state| {
+                state.entries.len() == count && !state.down
+            });
             // A collector that is connected but stalled would block the container.
             state.down |= state.entries.len() == count;
         }
@@ -128,21 +129,21 @@ impl Queue {
         self.lock_state().ended
     }
 
-    /// Drops all queued entries, and counts `more` already dequeued ones as dropped.
-    pub(super) fn drop_pending(&self, more: u64) {
+    /// Drops all queued entries, and counts `extra` already dequeued ones as dropped.
+    pub(super) fn drop_pending(&self, extra: u64) {
         let mut state = self.lock_state();
         let waiting: u64 = state.entries.drain(..).map(|next| next.lost + 1).sum();
-        state.lost += more + waiting;
+        state.lost += extra + waiting;
         state.bytes = 0;
         self.changed.notify_all();
     }
 
-    /// Closes the queue and waits until it is drained, at most for `patience`.
-    pub(super) fn close_and_drain(&self, patience: Duration) {
+    /// Closes the queue and waits until it is drained, at most for `timeout`.
+    pub(super) fn close_and_drain(&self, timeout: Duration) {
         let mut state = self.lock_state();
         state.ended = true;
         self.changed.notify_all();
-        drop(self.wait_while_with_timeout(state, patience, |state| !state.done));
+        drop(self.wait_while_with_timeout(state, timeout, |state| !state.done));
     }
 }
 
@@ -158,26 +159,26 @@ mod tests {
         crate::logs::entry::parse_log_line(line.as_bytes()).unwrap()
     }
 
-    /// What is next, and how many are missing before it.
+    /// The next entry's text, and the number of entries lost before it.
     fn text(next: Option<QueuedEntry>) -> (String, u64) {
         let QueuedEntry { entry, lost } = next.unwrap();
         (String::from_utf8(entry.line).unwrap(), lost)
     }
 
     #[test]
-    fn who_brings_more_than_fits_waits_while_somebody_takes() {
+    fn full_log_queue_blocks_producer_while_consumer_is_active() {
         let queue = Queue::new(2 * ENTRY_OVERHEAD_BYTES, Duration::MAX);
         thread::scope(|scope| {
-            let brought = scope.spawn(|| (0..100).for_each(|number| queue.push(entry(&number.to_string()))));
+            let producer = scope.spawn(|| (0..100).for_each(|number| queue.push(entry(&number.to_string()))));
             for number in 0..100 {
                 assert_eq!(text(queue.pop_blocking()), (format!("{number}\n"), 0));
             }
-            brought.join().unwrap();
+            producer.join().unwrap();
         });
     }
 
     #[test]
-    fn while_nobody_takes_nobody_waits_and_what_is_lost_is_counted() {
+    fn full_log_queue_drops_and_counts_entries_while_collector_is_down() {
         let queue = Queue::new(2 * ENTRY_OVERHEAD_BYTES + 10, Duration::MAX);
         assert!(!queue.mark_collector_down_and_wait(Duration::ZERO));
         ["a", "b", "c", "d"].into_iter().for_each(|text| queue.push(entry(text)));
@@ -190,7 +191,7 @@ mod tests {
         ["f", "g", "h"].into_iter().for_each(|text| queue.push(entry(text)));
         assert_eq!(text(queue.pop_blocking()), ("f\n".to_owned(), 0));
         queue.push(entry("i"));
-        // "g", "h" and "i", and one that was taken.
+        // Lost: "g", "h", "i", and one entry that was already popped.
         queue.drop_pending(1);
         queue.push(entry("j"));
         assert_eq!(text(queue.pop_blocking()), ("j\n".to_owned(), 4));
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_there_and_takes_nothing_is_not_waited_for() {
+    fn full_log_queue_drops_entries_when_collector_stalls() {
         let queue = Queue::new(ENTRY_OVERHEAD_BYTES, Duration::ZERO);
         ["a", "b", "c"].into_iter().for_each(|text| queue.push(entry(text)));
         assert_eq!(text(queue.pop_blocking()), ("a\n".to_owned(), 0));

@@ -16,10 +16,10 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 /// How long the container waits for a collector that is connected but stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why lines are missing.
+/// The reason given in the notice about dropped lines.
 const DROP_REASON: &str = "the log collector did not accept them";
 
-/// Sends what comes out of a queue.
+/// Sends queued entries to the collector.
 struct Sender {
     remote: Remote,
     queue: Arc<Queue>,
@@ -31,27 +31,27 @@ struct Sender {
     lines: [Option<(String, u64)>; 2],
 }
 
-/// Connects, and starts to send what is put into the queue that is returned.
+/// Connects, and spawns a thread that sends the entries pushed to the returned queue.
 ///
 /// # Errors
 /// The collector is unreachable, and the driver requires it at start.
-pub(super) fn spawn_sender_thread(remote: Remote, again: bool) -> io::Result<Arc<Queue>> {
+pub(super) fn spawn_sender_thread(remote: Remote, is_restart: bool) -> io::Result<Arc<Queue>> {
     let driver = remote.driver();
-    let patience = driver.patience();
-    let connection = match again || patience.later {
+    let policy = driver.patience();
+    let connection = match is_restart || policy.later {
         true => None,
         false => Some((driver.connect()?, Instant::now())),
     };
-    let queue = Arc::new(Queue::new(patience.buffer, STALL_TIMEOUT));
+    let queue = Arc::new(Queue::new(policy.buffer, STALL_TIMEOUT));
     let epoch = skep_common::names::random_id();
     let sender = Sender { remote, queue: Arc::clone(&queue), connection, epoch, number: 0, lines: [None, None] };
     std::thread::Builder::new().name("sender".to_owned()).spawn(move || sender.send_queued_entries())?;
     Ok(queue)
 }
 
-/// How long to wait after so many attempts.
-fn backoff_delay(patience: &RetryPolicy, attempts: u32) -> Duration {
-    patience.delay.mul_f64(1.5_f64.powi(attempts.min(20) as i32)).min(DELAY_MAX)
+/// The delay after `attempts` failed attempts.
+fn backoff_delay(policy: &RetryPolicy, attempts: u32) -> Duration {
+    policy.delay.mul_f64(1.5_f64.powi(attempts.min(20) as i32)).min(DELAY_MAX)
 }
 
 impl Sender {
@@ -74,7 +74,7 @@ impl Sender {
         let piece = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
-        let patience = self.remote.driver().patience();
+        let policy = self.remote.driver().patience();
         for attempt in 0.. {
             let message = Message {
                 time: entry.time,
@@ -84,22 +84,22 @@ impl Sender {
                 epoch: &self.epoch,
                 number: self.number,
             };
-            match connect_and_send_once(self.remote.driver(), &mut self.connection, &patience, &message) {
+            match connect_and_send_once(self.remote.driver(), &mut self.connection, &policy, &message) {
                 Ok(()) => return self.queue.mark_collector_up(),
                 Err(error) => tracing::debug!(%error, "not sent"),
             }
             self.connection = None;
-            let is_over = self.queue.is_closed() || patience.attempts.is_some_and(|most| attempt >= most);
+            let is_over = self.queue.is_closed() || policy.attempts.is_some_and(|limit| attempt >= limit);
             match attempt {
                 // The collector may just have restarted.
                 0 => {}
                 _ if is_over => return self.queue.drop_pending(missing),
-                _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&patience, attempt - 1)),
+                _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&policy, attempt - 1)),
             }
         }
     }
 
-    /// Which part of a line an entry is, if it is not all of one.
+    /// An entry's position within a split line; `None` for a complete line.
     fn track_partial_line(&mut self, stream: LogStream, ends: bool) -> Option<(String, u64, bool)> {
         let line = &mut self.lines[stream as usize];
         let (id, ordinal) = match line.take() {
@@ -117,12 +117,12 @@ impl Sender {
 fn connect_and_send_once(
     driver: &dyn Driver,
     connection: &mut Option<(Connection, Instant)>,
-    patience: &RetryPolicy,
+    policy: &RetryPolicy,
     message: &Message<'_>,
 ) -> io::Result<()> {
     let is_good = connection
         .as_mut()
-        .is_some_and(|(open, since)| patience.renew.is_none_or(|renew| since.elapsed() < renew) && open.is_open());
+        .is_some_and(|(open, since)| policy.renew.is_none_or(|renew| since.elapsed() < renew) && open.is_open());
     if !is_good {
         *connection = None;
     }
@@ -143,15 +143,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_at_the_end_is_told() {
+    fn dropped_log_lines_are_reported_to_collector_at_shutdown() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("tcp://{}", listener.local_addr().unwrap());
         let queue =
             spawn_sender_thread(remote("syslog", &[("syslog-address", address.as_str())]).unwrap(), false).unwrap();
         queue.drop_pending(3);
         queue.close_and_drain(Duration::MAX);
-        let mut said = String::new();
-        listener.accept().unwrap().0.read_to_string(&mut said).unwrap();
-        assert!(said.ends_with(": skep: 3 lines are missing here: the log collector did not accept them\n"), "{said}");
+        let mut received = String::new();
+        listener.accept().unwrap().0.read_to_string(&mut received).unwrap();
+        assert!(
+            received.ends_with(": skep: 3 lines are missing here: the log collector did not accept them\n"),
+            "{received}"
+        );
     }
 }

@@ -13,7 +13,7 @@ use crate::logs::LogStream;
 use crate::logs::attributes::ContainerInfo;
 use crate::logs::options::Options;
 
-/// Where the machine's own syslog may be.
+/// The possible paths of the local syslog socket.
 const LOCAL_SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 const PORT: u16 = 514;
 
@@ -38,7 +38,7 @@ enum SyslogFormat {
 /// The driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Syslog {
-    /// `None`: the machine's own syslog.
+    /// `None` means the local syslog.
     address: Option<Address>,
     facility: usize,
     form: SyslogFormat,
@@ -48,7 +48,7 @@ pub(crate) struct Syslog {
 }
 
 impl Syslog {
-    /// Reads its options.
+    /// Parses the driver's options.
     ///
     /// # Errors
     /// An option is invalid.
@@ -59,8 +59,8 @@ impl Syslog {
             None => DAEMON,
             Some(text) => {
                 let number = text.parse().ok().filter(|number| *number < FACILITIES.len());
-                let named = FACILITIES.iter().position(|name| *name == text);
-                named.or(number).ok_or_else(|| Error::InvalidConfig("invalid syslog facility".to_owned()))?
+                let by_name = FACILITIES.iter().position(|name| *name == text);
+                by_name.or(number).ok_or_else(|| Error::InvalidConfig("invalid syslog facility".to_owned()))?
             }
         };
         let form = match options.take("syslog-format") {
@@ -74,7 +74,7 @@ impl Syslog {
             authorities: options.take("syslog-tls-ca-cert").map(Into::into),
             certificate: options.take("syslog-tls-cert").map(Into::into),
             key: options.take("syslog-tls-key").map(Into::into),
-            // As docker: that it is there is what counts.
+            // As in Docker, only the option's presence matters, not its value.
             is_blind: options.take_is_present("syslog-tls-skip-verify"),
         };
         Ok(Self { address, facility, form, tls, tag, host: subject.host.to_owned() })
@@ -88,7 +88,7 @@ impl Syslog {
         let offset = if time.offset().is_zero() { "Z".to_owned() } else { time.strftime("%:z").to_string() };
         let old = time.strftime("%b %e %H:%M:%S");
         let new = time.strftime("%Y-%m-%dT%H:%M:%S");
-        let said = match self.form {
+        let formatted = match self.form {
             SyslogFormat::Local => format!("<{priority}>{old} {tag}[{pid}]: {text}\n"),
             SyslogFormat::Rfc3164 => format!("<{priority}>{old} {host} {tag}[{pid}]: {text}\n"),
             SyslogFormat::Rfc5424 => format!("<{priority}>1 {new}{offset} {host} {tag} {pid} {tag} - {text}\n"),
@@ -98,11 +98,11 @@ impl Syslog {
             }
         };
         match (&self.address, self.form) {
-            // RFC 5425: each message is counted.
+            // RFC 5425: each message is prefixed with its length.
             (Some(Address::Tls(_)), SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro) => {
-                format!("{} {said}", said.len())
+                format!("{} {formatted}", formatted.len())
             }
-            _ => said,
+            _ => formatted,
         }
     }
 }
@@ -134,7 +134,7 @@ mod tests {
     use super::super::tests::{message, remote};
     use super::*;
 
-    fn said(options: &[(&str, &str)]) -> String {
+    fn formatted_message(options: &[(&str, &str)]) -> String {
         let Ok(Remote::Syslog(syslog)) = remote("syslog", options) else { return String::new() };
         syslog.format_message(&message("hello"), TimeZone::UTC, 7)
     }
@@ -153,26 +153,26 @@ mod tests {
     }
 
     #[test]
-    fn each_form_is_as_others_read_it() {
-        assert_eq!(said(&[]), "<30>Jan  2 03:04:05 0123456789ab[7]: hello\n");
+    fn syslog_messages_follow_local_rfc3164_and_rfc5424_formats() {
+        assert_eq!(formatted_message(&[]), "<30>Jan  2 03:04:05 0123456789ab[7]: hello\n");
         let options = [("tag", "{{.Name}}"), ("syslog-facility", "local1")];
-        let form = |form| said(&[options.as_slice(), &[("syslog-format", form)]].concat());
+        let form = |form| formatted_message(&[options.as_slice(), &[("syslog-format", form)]].concat());
         assert_eq!(form("rfc3164"), "<142>Jan  2 03:04:05 node1 web[7]: hello\n");
         assert_eq!(form("rfc5424"), "<142>1 2026-01-02T03:04:05Z node1 web 7 web - hello\n");
         assert_eq!(form("rfc5424micro"), "<142>1 2026-01-02T03:04:05.678901Z node1 web 7 web - hello\n");
         let counted = [("syslog-address", "tcp+tls://a"), ("syslog-format", "rfc5424"), ("tag", "t")];
-        assert_eq!(said(&counted), "47 <30>1 2026-01-02T03:04:05Z node1 t 7 t - hello\n");
+        assert_eq!(formatted_message(&counted), "47 <30>1 2026-01-02T03:04:05Z node1 t 7 t - hello\n");
     }
 
     #[test]
-    fn what_says_nothing_is_refused() {
-        for (option, words) in [
+    fn invalid_syslog_options_are_rejected() {
+        for (option, expected) in [
             (("syslog-facility", "local9"), "invalid syslog facility"),
             (("syslog-facility", "24"), "invalid syslog facility"),
             (("syslog-format", "rfc1"), "Invalid syslog format"),
             (("syslog-address", "here"), "syslog-address should be in form proto://address, got here"),
         ] {
-            assert_eq!(remote("syslog", &[option]).unwrap_err().to_string(), words);
+            assert_eq!(remote("syslog", &[option]).unwrap_err().to_string(), expected);
         }
     }
 }

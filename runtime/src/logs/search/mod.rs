@@ -178,9 +178,9 @@ fn limit_to_tails(
 ) {
     let mut left_in_slot = BTreeMap::new();
     sources.retain_mut(|source| {
-        let mut own = limit;
+        let mut left_in_source = limit;
         let slot = (source.owner.service_id.clone(), source.owner.slot);
-        let left = if source.is_archived { left_in_slot.entry(slot).or_insert(limit) } else { &mut own };
+        let left = if source.is_archived { left_in_slot.entry(slot).or_insert(limit) } else { &mut left_in_source };
         if query.resume_at.contains_key(&source.owner.task_id) {
             *left = 0;
             return true;

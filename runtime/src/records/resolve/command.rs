@@ -32,15 +32,15 @@ mod tests {
     }
 
     #[test]
-    fn entrypoint_and_arguments_combine_as_docker_does() {
-        let with = |entrypoint: Option<&[&str]>, cmd: &[&str]| {
+    fn user_entrypoint_and_cmd_override_image_like_docker() {
+        let args_with = |entrypoint: Option<&[&str]>, cmd: &[&str]| {
             args(&ContainerConfig { entrypoint: entrypoint.map(strings), cmd: strings(cmd), ..Default::default() })
         };
-        assert_eq!(with(None, &[]), ["/entry", "serve", "-v"]);
-        assert_eq!(with(None, &["sh"]), ["/entry", "sh"]);
-        assert_eq!(with(Some(&["/bin/x"]), &[]), ["/bin/x"]);
-        assert_eq!(with(Some(&["/bin/x"]), &["y"]), ["/bin/x", "y"]);
-        assert_eq!(with(Some(&[""]), &["sh"]), ["sh"]);
+        assert_eq!(args_with(None, &[]), ["/entry", "serve", "-v"]);
+        assert_eq!(args_with(None, &["sh"]), ["/entry", "sh"]);
+        assert_eq!(args_with(Some(&["/bin/x"]), &[]), ["/bin/x"]);
+        assert_eq!(args_with(Some(&["/bin/x"]), &["y"]), ["/bin/x", "y"]);
+        assert_eq!(args_with(Some(&[""]), &["sh"]), ["sh"]);
         let nothing = ContainerConfig { entrypoint: Some(strings(&[""])), ..Default::default() };
         assert!(matches!(merge_with_image_config(&nothing, &image()), Err(Error::NoCommand)));
     }

@@ -28,14 +28,14 @@ pub(crate) fn merge_env_variables(user: &[String], image: &[String]) -> Vec<Stri
     merged
 }
 
-/// `PATH`, `HOSTNAME` and for a terminal `TERM`, unless `given` has them; then `given`.
-pub(super) fn add_default_variables(given: &[String], hostname: &str, terminal: bool) -> Vec<String> {
+/// Returns `PATH`, `HOSTNAME` and, for a terminal, `TERM`, unless `configured` sets them; followed by `configured`.
+pub(super) fn add_default_variables(configured: &[String], hostname: &str, terminal: bool) -> Vec<String> {
     let mut env = vec![DEFAULT_PATH.to_owned(), format!("HOSTNAME={hostname}")];
     if terminal {
         env.push("TERM=xterm".to_owned());
     }
-    env.retain(|default| !given.iter().any(|other| variable_name(other) == variable_name(default)));
-    env.extend(given.iter().cloned());
+    env.retain(|default| !configured.iter().any(|other| variable_name(other) == variable_name(default)));
+    env.extend(configured.iter().cloned());
     env
 }
 
@@ -46,16 +46,19 @@ mod tests {
     use crate::records::resolve::fixtures::{image, strings};
 
     #[test]
-    fn the_users_environment_wins_and_a_bare_name_removes() {
+    fn user_env_overrides_image_env_and_bare_name_unsets() {
         let user = strings(&["A=1", "A=2", "LANG", "B=3", "B"]);
         assert_eq!(merge_env_variables(&user, &image().env), ["A=2", "B=3", "PATH=/image"]);
     }
 
     #[test]
-    fn path_hostname_and_term_are_there_unless_given() {
+    fn env_gets_default_path_hostname_and_term_unless_set() {
         assert_eq!(add_default_variables(&[], "h", true), [DEFAULT_PATH, "HOSTNAME=h", "TERM=xterm"]);
         assert_eq!(add_default_variables(&[], "h", false), [DEFAULT_PATH, "HOSTNAME=h"]);
-        let given = image().env;
-        assert_eq!(add_default_variables(&given, "h", true), ["HOSTNAME=h", "TERM=xterm", "PATH=/image", "LANG=C"]);
+        let configured = image().env;
+        assert_eq!(
+            add_default_variables(&configured, "h", true),
+            ["HOSTNAME=h", "TERM=xterm", "PATH=/image", "LANG=C"]
+        );
     }
 }

@@ -10,13 +10,13 @@ use crate::error::{Error, Result};
 /// Merges the user's and the image's health checks; `None` if there is none or it is disabled.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`]: the test is of no known kind, or a time is too short.
+/// [`Error::InvalidConfig`]: the test type is unknown, or a duration is too short.
 pub(super) fn resolve_health_check(user: Option<&HealthCheck>, image: &ImageConfig) -> Result<Option<HealthCheck>> {
     let from_image = image.healthcheck.clone();
     let mut check = match (user, from_image) {
         (Some(user), from_image) => {
             let base = from_image.unwrap_or_default();
-            let pick = |own: i64, other: i64| if own == 0 { other } else { own };
+            let pick = |preferred: i64, other: i64| if preferred == 0 { other } else { preferred };
             HealthCheck {
                 test: if user.test.is_empty() { base.test } else { user.test.clone() },
                 interval_ns: pick(user.interval_ns, base.interval_ns),

@@ -1,4 +1,4 @@
-//! Labels: the image's, then the user's over them.
+//! Merges labels: the user's override the image's.
 //!
 //! Called by [`super::merge_with_image_config`].
 
@@ -13,7 +13,7 @@ pub(super) fn merge_labels(
     image: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     let mut labels = image.clone();
-    // An image does not say whose task a container is.
+    // An image must not be able to mark a container as a swarm task.
     labels.retain(|name, _| !name.starts_with(RESERVED_LABELS));
     labels.extend(user.clone());
     labels
@@ -27,7 +27,7 @@ mod tests {
     use crate::records::resolve::merge_with_image_config;
 
     #[test]
-    fn an_image_does_not_make_its_containers_tasks() {
+    fn swarm_task_labels_are_not_inherited_from_image() {
         let task = "com.docker.swarm.task.id".to_owned();
         let mut image = image();
         image.labels.insert(task.clone(), "x".to_owned());

@@ -17,18 +17,18 @@ const CPU_PERIOD: u64 = 100_000;
 ///
 /// # Errors
 /// A value is out of its range, or two contradict each other.
-pub(crate) fn resolve_resource_limits(wanted: &Limits, device_rules: &[String], cpus: usize) -> Result<Resources> {
+pub(crate) fn resolve_resource_limits(requested: &Limits, device_rules: &[String], cpus: usize) -> Result<Resources> {
     let invalid = |message: String| Err(Error::InvalidConfig(message));
     let refused = |error: limits::LimitError| Error::InvalidConfig(error.to_string());
-    let asked = &wanted.cgroup;
-    let memory = asked.memory.filter(|bytes| *bytes != 0);
-    let memory_swap = asked.memory_swap.filter(|bytes| *bytes != 0);
+    let cgroup_limits = &requested.cgroup;
+    let memory = cgroup_limits.memory.filter(|bytes| *bytes != 0);
+    let memory_swap = cgroup_limits.memory_swap.filter(|bytes| *bytes != 0);
     limits::check_memory(memory).map_err(refused)?;
-    limits::check_reservation(memory, asked.memory_reservation).map_err(refused)?;
+    limits::check_reservation(memory, cgroup_limits.memory_reservation).map_err(refused)?;
     limits::check_swap(memory, memory_swap).map_err(refused)?;
     let memory_swap = memory_swap.or(memory.map(|memory| memory.saturating_mul(2)));
-    let (mut cpu_quota, mut cpu_period) = (asked.cpu_quota, asked.cpu_period);
-    if let Some(nano) = wanted.nano_cpus.filter(|nano| *nano != 0) {
+    let (mut cpu_quota, mut cpu_period) = (cgroup_limits.cpu_quota, cgroup_limits.cpu_period);
+    if let Some(nano) = requested.nano_cpus.filter(|nano| *nano != 0) {
         if cpu_quota.is_some() || cpu_period.is_some() {
             return invalid("Conflicting options: Nano CPUs and CPU Period or Quota cannot both be set".to_owned());
         }
@@ -38,20 +38,20 @@ pub(crate) fn resolve_resource_limits(wanted: &Limits, device_rules: &[String], 
     }
     let limits = CgroupLimits {
         memory,
-        memory_reservation: asked.memory_reservation.filter(|bytes| *bytes != 0),
+        memory_reservation: cgroup_limits.memory_reservation.filter(|bytes| *bytes != 0),
         memory_swap,
         cpu_quota,
         cpu_period,
-        cpu_rt_runtime: asked.cpu_rt_runtime,
-        cpu_rt_period: asked.cpu_rt_period,
-        cpu_shares: asked.cpu_shares.filter(|shares| *shares != 0),
-        cpuset_cpus: asked.cpuset_cpus.clone().filter(|cpus| !cpus.is_empty()),
-        cpuset_mems: asked.cpuset_mems.clone().filter(|nodes| !nodes.is_empty()),
-        pids: asked.pids.filter(|pids| *pids != 0),
-        blkio_weight: asked.blkio_weight.filter(|weight| *weight != 0),
-        block_devices: asked.block_devices.clone(),
-        memory_swappiness: asked.memory_swappiness,
-        oom_kill_disable: asked.oom_kill_disable,
+        cpu_rt_runtime: cgroup_limits.cpu_rt_runtime,
+        cpu_rt_period: cgroup_limits.cpu_rt_period,
+        cpu_shares: cgroup_limits.cpu_shares.filter(|shares| *shares != 0),
+        cpuset_cpus: cgroup_limits.cpuset_cpus.clone().filter(|cpus| !cpus.is_empty()),
+        cpuset_mems: cgroup_limits.cpuset_mems.clone().filter(|nodes| !nodes.is_empty()),
+        pids: cgroup_limits.pids.filter(|pids| *pids != 0),
+        blkio_weight: cgroup_limits.blkio_weight.filter(|weight| *weight != 0),
+        block_devices: cgroup_limits.block_devices.clone(),
+        memory_swappiness: cgroup_limits.memory_swappiness,
+        oom_kill_disable: cgroup_limits.oom_kill_disable,
     };
     Ok(Resources { limits, device_rules: device_rules.to_vec() })
 }
@@ -80,7 +80,7 @@ mod tests {
     use crate::records::config::Limits;
 
     #[test]
-    fn storage_has_one_option() {
+    fn storage_opt_accepts_only_size() {
         let options = |name: &str, value: &str| [(name.to_owned(), value.to_owned())].into();
         assert_eq!(storage_size_limit(&options("size", "10m")).unwrap(), Some(10 << 20));
         assert_eq!(storage_size_limit(&options("size", "0")).unwrap(), None);
@@ -90,15 +90,15 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_checked_and_converted() {
+    fn resource_limits_are_validated_and_converted_to_cgroup_values() {
         let limits = |nano_cpus: Option<i64>, cgroup: CgroupLimits| {
             resolve_resource_limits(&Limits { nano_cpus, cgroup }, &[], 2).map(|resources| resources.limits)
         };
         let none = CgroupLimits::default();
         let memory = |bytes: i64| CgroupLimits { memory: Some(bytes), ..CgroupLimits::default() };
-        let made = limits(Some(1_500_000_000), memory(64 << 20)).unwrap();
-        assert_eq!((made.memory, made.memory_swap), (Some(64 << 20), Some(128 << 20)));
-        assert_eq!((made.cpu_quota, made.cpu_period), (Some(150_000), Some(100_000)));
+        let resolved = limits(Some(1_500_000_000), memory(64 << 20)).unwrap();
+        assert_eq!((resolved.memory, resolved.memory_swap), (Some(64 << 20), Some(128 << 20)));
+        assert_eq!((resolved.cpu_quota, resolved.cpu_period), (Some(150_000), Some(100_000)));
         let quota = CgroupLimits { cpu_quota: Some(150_000), ..none.clone() };
         assert!(limits(Some(1_500_000_000), quota).unwrap_err().to_string().starts_with("Conflicting options"));
         assert_eq!(limits(None, memory(1024)).unwrap_err().to_string(), "Minimum memory limit allowed is 6MB");

@@ -27,7 +27,7 @@ pub(crate) use self::security::parse_security_options;
 use crate::error::{Error, Result};
 use crate::records::config::{ContainerConfig, ResolvedConfig};
 
-/// Joins what the user asked for with what the image brings.
+/// Merges the user's configuration with the image's.
 ///
 /// # Errors
 /// [`Error::NoCommand`], [`Error::InvalidSignal`], [`Error::InvalidConfig`].
@@ -95,7 +95,7 @@ mod tests {
     use crate::records::config::ContainerConfig;
 
     #[test]
-    fn the_rest_of_the_image_fills_what_is_not_given() {
+    fn image_config_fills_unset_container_options() {
         let mut config = ContainerConfig::default();
         config.labels.insert("a".to_owned(), "user".to_owned());
         let resolved = merge_with_image_config(&config, &image()).unwrap();

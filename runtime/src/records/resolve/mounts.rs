@@ -79,12 +79,12 @@ mod tests {
     use crate::kernel::{Layers, MountKind, Propagation};
     use crate::records::config::{MountPoint, MountType};
 
-    fn made(kind: MountType) -> crate::error::Result<MountKind> {
+    fn resolve_kind(kind: MountType) -> crate::error::Result<MountKind> {
         let point = MountPoint { kind, target: "/t".to_owned(), read_only: true, anonymous: false };
         let layers = |id: &str| Ok(Layers { base: PathBuf::from("/layers"), names: vec![id.to_owned()] });
-        let made = to_kernel_mounts(&[point], |name| Path::new("/volumes").join(name), layers)?.remove(0);
-        assert_eq!((made.target.as_str(), made.read_only), ("/t", true));
-        Ok(made.kind)
+        let converted = to_kernel_mounts(&[point], |name| Path::new("/volumes").join(name), layers)?.remove(0);
+        assert_eq!((converted.target.as_str(), converted.read_only), ("/t", true));
+        Ok(converted.kind)
     }
 
     fn bind(propagation: &str) -> MountType {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_bound_and_tmpfs_is_confined() {
+    fn volume_becomes_bind_mount_and_tmpfs_gets_noexec_nosuid_nodev() {
         let volume = MountType::Volume {
             name: "v".to_owned(),
             no_copy: false,
@@ -108,28 +108,30 @@ mod tests {
             options: BTreeMap::new(),
             subpath: "a/b".to_owned(),
         };
-        let MountKind::Bind { source, subpath, recursive: true, .. } = made(volume).unwrap() else { panic!("no bind") };
+        let MountKind::Bind { source, subpath, recursive: true, .. } = resolve_kind(volume).unwrap() else {
+            panic!("no bind")
+        };
         assert_eq!((source.as_path(), subpath.as_str()), (Path::new("/volumes/v"), "a/b"));
-        let tmpfs = |options: &str| made(MountType::Tmpfs { options: options.to_owned() }).unwrap();
+        let tmpfs = |options: &str| resolve_kind(MountType::Tmpfs { options: options.to_owned() }).unwrap();
         assert_eq!(tmpfs(""), MountKind::Tmpfs { options: "noexec,nosuid,nodev".to_owned() });
         assert_eq!(tmpfs("size=1m"), MountKind::Tmpfs { options: "noexec,nosuid,nodev,size=1m".to_owned() });
     }
 
     #[test]
-    fn an_image_is_known_by_its_id() {
+    fn image_mount_resolves_layers_by_image_id() {
         let image = MountType::Image { source: "name".to_owned(), id: "id".to_owned(), subpath: "etc".to_owned() };
         let layers = Layers { base: PathBuf::from("/layers"), names: vec!["id".to_owned()] };
-        assert_eq!(made(image).unwrap(), MountKind::Image { layers, subpath: "etc".to_owned() });
+        assert_eq!(resolve_kind(image).unwrap(), MountKind::Image { layers, subpath: "etc".to_owned() });
     }
 
     #[test]
-    fn a_bind_has_the_propagation_it_asks_for() {
-        let propagation_of = |text: &str| match made(bind(text)).unwrap() {
+    fn bind_mount_propagation_is_parsed_and_defaults_to_rprivate() {
+        let propagation_of = |text: &str| match resolve_kind(bind(text)).unwrap() {
             MountKind::Bind { propagation, recursive: false, .. } => propagation,
             other => panic!("{other:?}"),
         };
         assert_eq!(propagation_of(""), Propagation::Rprivate);
         assert_eq!(propagation_of("rslave"), Propagation::Rslave);
-        assert_eq!(made(bind("odd")).unwrap_err().to_string(), "invalid propagation mode \"odd\"");
+        assert_eq!(resolve_kind(bind("odd")).unwrap_err().to_string(), "invalid propagation mode \"odd\"");
     }
 }

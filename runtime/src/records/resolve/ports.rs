@@ -18,7 +18,7 @@ pub(super) fn collect_exposed_ports(config: &ContainerConfig, image: &ImageConfi
     exposed_ports
 }
 
-/// The ports that the user publishes, with `-P` all of `exposed` besides.
+/// The ports that the user publishes, plus all of `exposed` with `-P`.
 pub(super) fn collect_published_ports(config: &ContainerConfig, exposed: &[String]) -> Vec<PortMapping> {
     let mut ports = config.ports.clone();
     if config.publish_all {
@@ -49,7 +49,7 @@ mod tests {
     use crate::records::resolve::merge_with_image_config;
 
     #[test]
-    fn publishing_all_adds_what_is_not_published() {
+    fn publish_all_adds_exposed_ports_not_already_published() {
         let port =
             PortMapping { host_ip: None, host_port: Some(8080), container_port: 80, protocol: PortProtocol::Tcp };
         let config = ContainerConfig { publish_all: true, ports: vec![port], ..Default::default() };

@@ -1,13 +1,13 @@
 //! Capabilities and `--security-opt`.
 //!
-//! Called by `create`, which refuses what is wrong before anything is written, and at each start.
+//! Called by `create`, which rejects invalid options before anything is written, and at each start.
 
 use crate::error::{Error, Result};
 use crate::kernel::selinux::Options as SelinuxOptions;
 use crate::kernel::{self, AppArmor, Seccomp, apparmor};
 use crate::records::config::ContainerConfig;
 
-/// Docker's default set, with `add` and without `drop`; `ALL` in either is every one there is.
+/// Docker's default set, plus `add` and minus `drop`; `ALL` in either means every capability.
 ///
 /// # Errors
 /// A name is unknown.
@@ -39,7 +39,7 @@ pub(super) fn resolve_capabilities(add: &[String], drop: &[String]) -> Result<Ve
     Ok(chosen)
 }
 
-/// What `--security-opt` says.
+/// The parsed `--security-opt` options.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Security {
     pub(crate) no_new_privileges: bool,
@@ -54,14 +54,14 @@ impl Security {
     /// A container's masked and read-only paths.
     pub(crate) fn system_paths(&self, config: &ContainerConfig) -> [Vec<String>; 2] {
         let open = config.privileged || self.system_paths_unconfined;
-        let asked_or = |asked: &Option<Vec<String>>, usual: fn() -> Vec<String>| match asked {
+        let configured_or = |configured: &Option<Vec<String>>, defaults: fn() -> Vec<String>| match configured {
             Some(paths) => paths.clone(),
             None if open => Vec::new(),
-            None => usual(),
+            None => defaults(),
         };
         [
-            asked_or(&config.masked_paths, kernel::default_masked_paths),
-            asked_or(&config.read_only_paths, kernel::default_read_only_paths),
+            configured_or(&config.masked_paths, kernel::default_masked_paths),
+            configured_or(&config.read_only_paths, kernel::default_read_only_paths),
         ]
     }
 }
@@ -69,7 +69,7 @@ impl Security {
 impl ContainerConfig {
     /// The container's masked and read-only paths.
     pub fn system_paths(&self) -> [Vec<String>; 2] {
-        // No container is made with options that cannot be read.
+        // Parsing cannot fail here: `create` rejects invalid options.
         parse_security_options(self).unwrap_or_default().system_paths(self)
     }
 }
@@ -77,7 +77,7 @@ impl ContainerConfig {
 /// Reads `--security-opt`.
 ///
 /// # Errors
-/// An option is unknown, or its value is not what it has to be.
+/// An option is unknown or has an invalid value.
 pub(crate) fn parse_security_options(config: &ContainerConfig) -> Result<Security> {
     let mut security = Security::default();
     for option in &config.security_opt {
@@ -135,7 +135,7 @@ mod tests {
     use crate::records::resolve::fixtures::strings;
 
     #[test]
-    fn capabilities_are_added_and_taken() {
+    fn cap_add_and_cap_drop_modify_default_capabilities() {
         let default = resolve_capabilities(&[], &[]).unwrap();
         assert_eq!(default.len(), 14);
         let changed = resolve_capabilities(&strings(&["net_admin"]), &strings(&["CAP_CHOWN"])).unwrap();
@@ -148,21 +148,21 @@ mod tests {
     }
 
     #[test]
-    fn files_of_the_kernel_are_guarded_unless_told_otherwise() {
-        let usual = [default_masked_paths(), default_read_only_paths()];
+    fn system_paths_are_masked_unless_privileged_unconfined_or_overridden() {
+        let defaults = [default_masked_paths(), default_read_only_paths()];
         let none: [Vec<String>; 2] = [Vec::new(), Vec::new()];
-        assert_eq!(ContainerConfig::default().system_paths(), usual);
+        assert_eq!(ContainerConfig::default().system_paths(), defaults);
         assert_eq!(ContainerConfig { privileged: true, ..Default::default() }.system_paths(), none);
         let unconfined = strings(&["systempaths=unconfined"]);
         assert_eq!(ContainerConfig { security_opt: unconfined, ..Default::default() }.system_paths(), none);
-        let [_, read_only] = usual;
+        let [_, read_only] = defaults;
         let masked = strings(&["/proc/uptime"]);
         let config = ContainerConfig { masked_paths: Some(masked.clone()), ..Default::default() };
         assert_eq!(config.system_paths(), [masked, read_only]);
     }
 
     #[test]
-    fn security_options_are_read() {
+    fn security_opt_values_are_parsed() {
         let read = |options: &[&str]| {
             parse_security_options(&ContainerConfig { security_opt: strings(options), ..Default::default() })
         };

@@ -60,10 +60,10 @@ impl VolumeOperation {
             return Ok(());
         }
         self.disable_unstarted_containers(name)?;
-        let (volumes, kept) = (self.volumes.directory(), self.moved_name(name));
-        self.volumes.rename_directory(&volumes.join(name), &volumes.join(&kept), RenameFlags::empty())?;
+        let (volumes, new_name) = (self.volumes.directory(), self.moved_name(name));
+        self.volumes.rename_directory(&volumes.join(name), &volumes.join(&new_name), RenameFlags::empty())?;
         self.volumes.runtime.journal().record_volume_event("destroy", name);
-        self.volumes.emit_create_event(&kept).map(drop)
+        self.volumes.emit_create_event(&new_name).map(drop)
     }
 
     /// Keeps the volume's containers from starting on a later, empty volume of that name. Tasks that have run never start again.

@@ -274,7 +274,7 @@ impl VolumeOperation {
         files::remove_tree(&self.run_directory())
     }
 
-    /// Whether [`Self::install_all`] has begun, and a member is not in place yet.
+    /// Whether [`Self::install_all`] has started, and a member is not installed yet.
     fn is_half_installed(&self) -> Result<bool> {
         for name in list_names(&self.directory())? {
             if self.has_marker(&self.staging(&name)?.staged(), LOCKED)? {

@@ -60,14 +60,14 @@ impl VolumeOperation {
             return Ok(vec![only.install(replace)?]);
         }
         set.iter().try_for_each(|staging| staging.lock_for_install(replace))?;
-        let kept = set.iter().map(|staging| staging.install(replace)).collect::<Result<_>>()?;
+        let previous_names = set.iter().map(|staging| staging.install(replace)).collect::<Result<_>>()?;
         for directory in set.iter().map(StagingVolume::target) {
             if self.has_marker(&directory, LOCKED)? {
                 files::remove_file(&directory.join(LOCKED))?;
                 sync_directory(&directory)?;
             }
         }
-        Ok(kept)
+        Ok(previous_names)
     }
 }
 

@@ -31,12 +31,12 @@ use crate::streams::control::{self, Ended, ExecRequest, ExecStartError, ExecStar
 use crate::streams::framed::FramedSocket;
 use crate::streams::stdio::HostStdio;
 
-/// Bytes of one read.
+/// The read buffer size in bytes.
 const READ_SIZE: usize = 16 << 10;
 /// Bytes of pending output above which reading from the program pauses.
 const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
-/// Bytes that are still read of one stream once the program has ended: more than a pipe or a terminal holds. What
-/// another process goes on writing into it is not waited for.
+/// The maximum bytes read from one stream after the process has exited: more than a pipe or a terminal holds. The helper does not wait for
+/// other processes that keep writing to it.
 const DRAIN_MAX: usize = 1 << 20;
 
 /// The `exec` helper's entry point; returns its exit code.
@@ -46,7 +46,7 @@ pub(crate) fn main(roots: &Roots, id: &str) -> i32 {
     match start_process(roots, id, &mut socket) {
         Ok(None) => 0,
         Ok(Some(mut helper)) => {
-            // The helper's own is the last one: a client that leaves sees the connection close.
+            // Leave the helper with the only descriptor of the socket, so that a detaching client sees the connection close.
             drop(socket);
             helper.run_event_loop()
         }
@@ -73,55 +73,55 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     inherited::detach_from_caller(c"skep-exec", socket.as_fd()).map_err(failed)?;
     shim_log::init(&roots.root);
     cgroup::move_to_shim_cgroup(&roots.cgroup_parent, &[]);
-    let order: ExecRequest = control::read_chunked_json(socket, kind::EXEC_REQUEST)
+    let exec_request: ExecRequest = control::read_chunked_json(socket, kind::EXEC_REQUEST)
         .map_err(|source| generic_start_error(&Error::syscall_error("receive the exec request")(source)))?;
     let launch = Launch::load(&roots.container_paths(id)).map_err(|error| generic_start_error(&error))?;
     let config = ExecConfig {
         container: &launch.container,
-        init_pid: order.init.pid,
-        init_start_time: order.init.start_time,
-        process: build_exec_process(&launch.container.process, &order.options),
-        privileged: order.options.privileged || launch.container.privileged,
+        init_pid: exec_request.init.pid,
+        init_start_time: exec_request.init.start_time,
+        process: build_exec_process(&launch.container.process, &exec_request.options),
+        privileged: exec_request.options.privileged || launch.container.privileged,
     };
-    // Blocked before the program exists, so that its end cannot be missed.
+    // Block signals before spawning the process, so that its exit cannot be missed.
     let signals = create_signalfd().map_err(|error| generic_start_error(&error))?;
     let streams = |source| generic_start_error(&Error::syscall_error("pipe2")(source));
-    let (mut ends, stdio) = match order.detached && !order.options.tty {
+    let (mut ends, stdio) = match exec_request.detached && !exec_request.options.tty {
         true => (HostStdio::default(), Stdio::Fds { stdin: None, stdout: None, stderr: None }),
-        false => HostStdio::new(order.options.tty, order.options.stdin).map_err(streams)?,
+        false => HostStdio::new(exec_request.options.tty, exec_request.options.stdin).map_err(streams)?,
     };
     let mut child = spawn(&config, stdio).map_err(failed)?;
     if let Some(master) = child.pty_master.take() {
-        let opened = ends.set_terminal(master, order.options.stdin);
+        let opened = ends.set_terminal(master, exec_request.options.stdin);
         opened.map_err(|source| generic_start_error(&Error::syscall_error("open the terminal")(source)))?;
     }
-    let exec = order.options.id.clone().unwrap_or_else(skep_common::names::random_id);
-    let told = ExecEvents { roots: roots.clone(), container: id.to_owned(), exec };
-    let command = order.options.args.join(" ");
-    told.emit(&format!("exec_create: {command}"), &[]);
-    told.emit(&format!("exec_start: {command}"), &[]);
+    let exec = exec_request.options.id.clone().unwrap_or_else(skep_common::names::random_id);
+    let events = ExecEvents { roots: roots.clone(), container: id.to_owned(), exec };
+    let command = exec_request.options.args.join(" ");
+    events.emit(&format!("exec_create: {command}"), &[]);
+    events.emit(&format!("exec_start: {command}"), &[]);
     let start_time = kernel::start_time(child.pid).unwrap_or(0);
-    let begun = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
-    // A client that is gone by now has left a program that runs.
-    control::send_json_frame(socket, kind::EXEC_STARTED, &begun).ok();
-    if order.detached && !order.options.tty {
+    let started = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
+    // The process keeps running even if the client has already disconnected.
+    control::send_json_frame(socket, kind::EXEC_STARTED, &started).ok();
+    if exec_request.detached && !exec_request.options.tty {
         return Ok(None);
     }
-    let client = match order.detached {
+    let client = match exec_request.detached {
         true => None,
         false => socket.try_clone().and_then(FramedSocket::new).ok(),
     };
-    let (program, hangs_up) = (child.pid, order.options.hangs_up);
+    let (program, hangs_up) = (child.pid, exec_request.options.hangs_up);
     Ok(Some(Helper {
         program,
-        told,
+        events,
         signals,
         client,
         hangs_up,
         terminates: false,
         ends,
         exit_code: None,
-        left: [DRAIN_MAX; 2],
+        drain_remaining: [DRAIN_MAX; 2],
     }))
 }
 
@@ -166,12 +166,13 @@ struct ExecEvents {
 }
 
 impl ExecEvents {
-    fn emit(&self, action: &str, more: &[(&str, &str)]) {
-        let more: Vec<(&str, &str)> = more.iter().copied().chain([("execID", self.exec.as_str())]).collect();
+    fn emit(&self, action: &str, attributes: &[(&str, &str)]) {
+        let attributes: Vec<(&str, &str)> =
+            attributes.iter().copied().chain([("execID", self.exec.as_str())]).collect();
         Journal::new(&self.roots).record_container_event_from_disk(
             &self.roots.container_paths(&self.container),
             action,
-            &more,
+            &attributes,
         );
     }
 }
@@ -179,9 +180,9 @@ impl ExecEvents {
 /// The state of a running helper.
 struct Helper {
     program: i32,
-    told: ExecEvents,
+    events: ExecEvents,
     signals: SignalFd,
-    /// `None` once it is gone.
+    /// `None` once the client has disconnected.
     client: Option<FramedSocket>,
     /// Hang up on the program if the client disconnects without detaching.
     hangs_up: bool,
@@ -190,8 +191,8 @@ struct Helper {
     ends: HostStdio,
     /// The program's exit code, once it has exited.
     exit_code: Option<i32>,
-    /// Bytes still to be read of each stream after the end.
-    left: [usize; 2],
+    /// The bytes that may still be read from each stream after the exit.
+    drain_remaining: [usize; 2],
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -205,12 +206,12 @@ enum EventSource {
 const OUTPUTS: [LogStream; 2] = [LogStream::Stdout, LogStream::Stderr];
 
 impl Helper {
-    /// Runs until the program has exited and the client has been told.
+    /// Runs until the process has exited and the client has been notified.
     fn run_event_loop(&mut self) -> i32 {
         let mut buffer = vec![0; READ_SIZE];
         loop {
-            let Ok(happened) = self.poll_events() else { return 1 };
-            for (source, events) in happened {
+            let Ok(ready) = self.poll_events() else { return 1 };
+            for (source, events) in ready {
                 match source {
                     EventSource::Signals => self.on_signals(),
                     EventSource::Client => self.handle_client_frames(events),
@@ -256,7 +257,7 @@ impl Helper {
             watched.extend(OUTPUTS.into_iter().filter_map(output));
         }
         let mut fds: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
-        // After the program's end it is only looked whether anything is left to be read now.
+        // After the process has exited, only check for remaining output, without blocking.
         let timeout = match self.exit_code.is_some() && !self.client_is_slow() {
             true => PollTimeout::ZERO,
             false => PollTimeout::NONE,
@@ -275,7 +276,7 @@ impl Helper {
 
     fn on_signals(&mut self) {
         while let Ok(Some(_)) = self.signals.read_signal() {}
-        // The signal of another child's end is enough to learn of the program's, whose own then comes late.
+        // The process may already have been reaped on another child's SIGCHLD; its own signal then arrives late.
         if self.exit_code.is_some() {
             return;
         }
@@ -287,7 +288,7 @@ impl Helper {
                 self.exit_code = Some(125);
             }
         }
-        self.told.emit("exec_die", &[("exitCode", &self.exit_code.unwrap_or_default().to_string())]);
+        self.events.emit("exec_die", &[("exitCode", &self.exit_code.unwrap_or_default().to_string())]);
     }
 
     fn handle_client_frames(&mut self, events: PollFlags) {
@@ -316,11 +317,11 @@ impl Helper {
         }
         if leaves {
             self.client = None;
-            self.told.emit("exec_detach", &[]);
+            self.events.emit("exec_detach", &[]);
         }
     }
 
-    /// One read of one stream; the bytes that it gave, `None` when there is nothing now.
+    /// Reads once from a stream and returns the byte count; `None` if no data is available.
     fn forward_one_output_read(&mut self, stream: LogStream, buffer: &mut [u8]) -> Option<usize> {
         let count = self.ends.read_output(stream, buffer)?;
         let frame = match stream {
@@ -335,19 +336,19 @@ impl Helper {
 
     /// Drains a stream after the program's exit, as fast as the client reads. Returns whether it is fully drained.
     fn drain_output_after_exit(&mut self, stream: LogStream, buffer: &mut [u8]) -> bool {
-        if self.left[stream as usize] == 0 {
+        if self.drain_remaining[stream as usize] == 0 {
             return true;
         }
         if self.client_is_slow() {
             return false;
         }
         let read = self.forward_one_output_read(stream, buffer);
-        let left = &mut self.left[stream as usize];
-        *left = read.map_or(0, |count| left.saturating_sub(count));
-        *left == 0
+        let remaining = &mut self.drain_remaining[stream as usize];
+        *remaining = read.map_or(0, |count| remaining.saturating_sub(count));
+        *remaining == 0
     }
 
-    /// Tells the client how it ended, and waits until it has read everything or is gone.
+    /// Sends the exit code, and waits until the client has read everything or has disconnected.
     fn send_exit_and_flush(&mut self, exit_code: i32) {
         let Some(client) = &mut self.client else { return };
         client.send_final_frame(kind::ENDED, &serde_json::to_vec(&Ended { exit_code }).unwrap_or_default());
@@ -367,15 +368,15 @@ mod tests {
     use crate::records::resolve;
 
     #[test]
-    fn another_user_keeps_the_groups_added_to_the_container() {
+    fn exec_as_other_user_keeps_container_group_add() {
         let config = ContainerConfig { group_add: vec!["audio".to_owned(), "77".to_owned()], ..Default::default() };
         let resolved = ResolvedConfig { user: "web".to_owned(), ..Default::default() };
         let first = resolve::build_main_process(&config, &resolved, "h").unwrap();
         let user = |spec: Option<&str>| {
             build_exec_process(&first, &ExecOptions { user: spec.map(str::to_owned), ..Default::default() }).user
         };
-        for (asked, spec) in [(None, "web"), (Some("4711"), "4711"), (Some("root:wheel"), "root:wheel")] {
-            assert_eq!(user(asked), User { spec: spec.to_owned(), additional_groups: config.group_add.clone() });
+        for (requested, spec) in [(None, "web"), (Some("4711"), "4711"), (Some("root:wheel"), "root:wheel")] {
+            assert_eq!(user(requested), User { spec: spec.to_owned(), additional_groups: config.group_add.clone() });
         }
     }
 }

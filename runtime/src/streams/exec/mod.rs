@@ -27,7 +27,7 @@ use crate::streams::session::Session;
 pub struct ExecOptions {
     /// Program and arguments.
     pub args: Vec<String>,
-    /// More of the environment: `NAME=value`.
+    /// Additional environment variables: `NAME=value`.
     pub env: Vec<String>,
     /// `user[:group]`; `None` for the container's.
     pub user: Option<String>,
@@ -48,17 +48,17 @@ pub struct ExecOptions {
 }
 
 impl Runtime {
-    /// Runs a program in a container. Returns once it was executed, with its streams.
+    /// Runs a command in a container. Returns its streams once it has been executed.
     ///
-    /// The session may be dropped at any time: the program runs on, its input at an end unless it is a terminal, its
-    /// output lost.
+    /// The session may be dropped at any time: the process keeps running, its input gets EOF unless it is a terminal, and its output is
+    /// discarded.
     ///
     /// # Errors
-    /// [`Error::NotRunning`], [`Error::Paused`]; [`Error::Exec`] with docker's words and exit code.
+    /// [`Error::NotRunning`], [`Error::Paused`]; [`Error::Exec`] with Docker's message and exit code.
     pub fn exec(&self, name_or_id: &str, options: &ExecOptions) -> Result<Session> {
-        let (id, socket, begun) = self.start_exec_process(name_or_id, options.clone(), false)?;
-        let session = Session::for_exec(id, begun.process, socket)?;
-        Ok(session.with_settings(options.tty, options.stdin, begun.warnings))
+        let (id, socket, started) = self.start_exec_process(name_or_id, options.clone(), false)?;
+        let session = Session::for_exec(id, started.process, socket)?;
+        Ok(session.with_settings(options.tty, options.stdin, started.warnings))
     }
 
     /// Runs a detached program in a container, with no input and its output discarded.
@@ -70,7 +70,7 @@ impl Runtime {
         self.start_exec_process(name_or_id, options, true).map(drop)
     }
 
-    /// The id of a container in which programs can be run now.
+    /// Returns the container's ID, if its state allows `exec`.
     ///
     /// # Errors
     /// [`Error::NotRunning`], [`Error::Paused`], [`Error::Restarting`].
@@ -100,11 +100,11 @@ impl Runtime {
         let mut bytes = Vec::new();
         control::push_chunked_json(&mut bytes, kind::EXEC_REQUEST, &order);
         let failed = Error::syscall_error("communicate with the exec helper");
-        let answer = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(failed)?;
-        let failure = match answer {
+        let response = socket.write_all(&bytes).and_then(|()| control::read_frame(&mut socket)).map_err(failed)?;
+        let failure = match response {
             Some((kind::EXEC_STARTED, text)) => {
-                let begun = serde_json::from_slice(&text).map_err(io::Error::from);
-                return Ok((record.id, socket, begun.map_err(Error::syscall_error("read from the exec helper"))?));
+                let started = serde_json::from_slice(&text).map_err(io::Error::from);
+                return Ok((record.id, socket, started.map_err(Error::syscall_error("read from the exec helper"))?));
             }
             Some((kind::EXEC_FAILED, text)) => {
                 serde_json::from_slice(&text).unwrap_or_else(|error| ExecStartError::Other(error.to_string()))
