@@ -24,29 +24,29 @@ use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 pub struct Draft {
     store: ImageStore,
     work: WorkDir,
-    held: GcRoots,
+    gc_roots: GcRoots,
     diff_ids: Vec<Digest>,
 }
 
 impl Draft {
-    /// Begins an image with the layers of another one, or with none.
+    /// Starts an image with the layers of `base`, or with no layers.
     ///
     /// # Errors
     /// If there is no such image, or the store cannot be written.
     pub fn new(store: &ImageStore, base: Option<&ImageId>) -> Result<Draft, LoadError> {
         store.remove_stale_work_dirs()?;
         let work = store.create_work_dir()?;
-        let mut held = GcRoots::default();
-        held.images.extend(base.copied());
-        store.protect_from_gc(&work, &held)?;
+        let mut gc_roots = GcRoots::default();
+        gc_roots.images.extend(base.copied());
+        store.protect_from_gc(&work, &gc_roots)?;
         let mut diff_ids = Vec::new();
         if let Some(base) = base {
-            // Looked for once it is held, so that it is still there afterwards.
+            // Look the base up only after protecting it, so that garbage collection cannot remove it afterwards.
             diff_ids.extend(store.image(base)?.layers.iter().map(|layer| layer.diff_id));
         }
-        held.layers.extend(&diff_ids);
-        store.protect_from_gc(&work, &held)?;
-        Ok(Draft { store: store.clone(), work, held, diff_ids })
+        gc_roots.layers.extend(&diff_ids);
+        store.protect_from_gc(&work, &gc_roots)?;
+        Ok(Draft { store: store.clone(), work, gc_roots, diff_ids })
     }
 
     /// Adds a layer from a tar archive (plain, gzip or zstd) with OCI whiteouts (`.wh.NAME`, `.wh..wh..opq`). It is
@@ -60,9 +60,9 @@ impl Draft {
         let mut incoming = LayerStream::new(archive, Some(&copy), None, Arc::default())?.with_eager_writeback();
         let staged = stage(&mut incoming, &directory)
             .map_err(|error| LoadError::from_stage_error(&format!("{}", number + 1), error))?;
-        self.held.layers.insert(staged.diff_id);
-        self.held.blobs.insert(staged.blob);
-        self.store.protect_from_gc(&self.work, &self.held)?;
+        self.gc_roots.layers.insert(staged.diff_id);
+        self.gc_roots.blobs.insert(staged.blob);
+        self.store.protect_from_gc(&self.work, &self.gc_roots)?;
         staged.install_if_missing(&self.store)?;
         self.diff_ids.push(staged.diff_id);
         Ok(staged.diff_id)
@@ -80,12 +80,12 @@ impl Draft {
         let bytes = Value::Object(configuration).to_string().into_bytes();
         let id = ImageId(Digest::of(&bytes));
         ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
-        let mut held = self.held;
-        held.blobs.insert(id.0);
-        self.store.protect_from_gc(&self.work, &held)?;
+        let mut gc_roots = self.gc_roots;
+        gc_roots.blobs.insert(id.0);
+        self.store.protect_from_gc(&self.work, &gc_roots)?;
         self.store.put_blob_if_missing(&self.work, &id.0, &bytes, true)?;
-        let parent = held.images.first().copied();
-        let record = ImageRecord { blobs: held.blobs, layers: self.diff_ids, parent, ..ImageRecord::default() };
+        let parent = gc_roots.images.first().copied();
+        let record = ImageRecord { blobs: gc_roots.blobs, layers: self.diff_ids, parent, ..ImageRecord::default() };
         self.store.commit_image(&id, record, names)?;
         Ok(id)
     }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_stands_on_another_one_also_when_that_is_removed() {
+    fn built_image_keeps_base_layers_after_base_is_removed() {
         let (directory, store) = store();
         let mut draft = Draft::new(&store, None).unwrap();
         let lower = archive("etc/file", b"old");
@@ -138,13 +138,13 @@ mod tests {
         let image = store.resolve("top").unwrap();
         assert_eq!((image.id, image.config.cmd.as_slice(), image.layers.len()), (id, ["b".to_owned()].as_slice(), 2));
         assert_eq!(fs::read(image.layers[0].path.join("etc/file")).unwrap(), b"old");
-        let gone = fs::symlink_metadata(image.layers[1].path.join("etc/file")).unwrap();
-        assert!(gone.file_type().is_char_device());
+        let whiteout = fs::symlink_metadata(image.layers[1].path.join("etc/file")).unwrap();
+        assert!(whiteout.file_type().is_char_device());
         assert_eq!(fs::read_dir(directory.path().join("work")).unwrap().count(), 0);
     }
 
     #[test]
-    fn what_is_not_finished_leaves_nothing() {
+    fn unfinished_image_draft_leaves_no_files() {
         let (directory, store) = store();
         let mut draft = Draft::new(&store, None).unwrap();
         draft.add_layer(archive("a", b"a").as_slice()).unwrap();
@@ -161,7 +161,7 @@ mod tests {
         for rest in ["work", "layers", "blobs/sha256", "l"] {
             assert_eq!(fs::read_dir(directory.path().join(rest)).unwrap().count(), 0, "{rest}");
         }
-        let nobody = ImageId(Digest::of(b"nobody"));
-        assert!(matches!(Draft::new(&store, Some(&nobody)), Err(LoadError::Store(error)) if error.is_not_found()));
+        let missing = ImageId(Digest::of(b"nobody"));
+        assert!(matches!(Draft::new(&store, Some(&missing)), Err(LoadError::Store(error)) if error.is_not_found()));
     }
 }

@@ -131,10 +131,10 @@ impl ImageStore {
     pub fn prune_among(
         &self,
         all: bool,
-        is_meant: &dyn Fn(&ImageId) -> bool,
+        is_selected: &dyn Fn(&ImageId) -> bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.prune_matching_images(all, is_meant, in_use)
+        self.prune_matching_images(all, is_selected, in_use)
     }
 
     #[doc(hidden)]

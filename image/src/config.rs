@@ -13,13 +13,13 @@ use thiserror::Error;
 use crate::digest::Digest;
 use crate::platform::Platform;
 
-/// Configurations larger than this are refused, in bytes.
+/// Maximum size of an image configuration, in bytes.
 pub(crate) const CONFIG_BYTES_MAX: u64 = 8 << 20;
 
 /// Why a document is not an image configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// It is not JSON of the expected shape.
+    /// The document is not JSON of the expected shape.
     #[error("image configuration {digest} is malformed")]
     Malformed {
         /// The document's digest.
@@ -28,7 +28,7 @@ pub enum ConfigError {
         #[source]
         source: serde_json::Error,
     },
-    /// Its root file system is not made of layers.
+    /// The root file system does not consist of layers.
     #[error("image configuration {digest} has a root file system of type {kind:?}, only \"layers\" is supported")]
     RootFileSystem {
         /// The document's digest.
@@ -80,16 +80,16 @@ pub struct ImageConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HistoryEntry {
-    /// When, in RFC 3339.
+    /// The creation time, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
     /// The instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
-    /// A remark.
+    /// A free-form comment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
-    /// Whether this step made no layer.
+    /// Whether this step created no layer.
     #[serde(deserialize_with = "null_as_default")]
     pub empty_layer: bool,
 }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn dockers_document_is_read_with_its_additions() {
+    fn image_config_parses_docker_extensions() {
         let document = parse(
             r#"{"architecture":"amd64","os":"linux","created":"2024-05-01T10:00:00.5Z","container_config":{"Cmd":null},
             "config":{"User":"101:101","ExposedPorts":{"80/tcp":{},"443/tcp":{}},"Env":["PATH=/bin","A=b"],
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn nulls_and_absences_are_defaults() {
+    fn null_or_missing_image_config_fields_use_defaults() {
         let document = parse(
             r#"{"architecture":null,"config":{"Env":null,"Cmd":null,"Volumes":null,"Labels":null,"User":null,"StopSignal":""},
             "history":null,"rootfs":{"type":"layers","diff_ids":null},"created":"not a time"}"#,
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_documents_are_refused() {
+    fn malformed_image_configs_are_rejected() {
         assert!(matches!(parse("[]"), Err(ConfigError::Malformed { .. })));
         assert!(matches!(parse("{}"), Err(ConfigError::Malformed { .. })));
         assert!(matches!(parse(r#"{"rootfs":{"diff_ids":["../x"]}}"#), Err(ConfigError::Malformed { .. })));

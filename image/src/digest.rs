@@ -1,7 +1,7 @@
 //! Content digests: the names of blobs, layers and images.
 //!
-//! sha256 is what every registry serves, sha512 what some images are pinned to. Other algorithms are refused by name
-//! when they are parsed, so a [`Digest`] in hand is always well formed.
+//! Every registry serves sha256; some images are pinned to sha512. Parsing rejects other algorithms by name, so a [`Digest`] is always well
+//! formed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -144,12 +144,12 @@ impl FromStr for Digest {
         if algorithm.is_empty() || !algorithm.bytes().all(|b| b.is_ascii_alphanumeric() || b"+._-".contains(&b)) {
             return Err(format());
         }
-        let Some(known) = Algorithm::ALL.into_iter().find(|known| known.name() == algorithm) else {
+        let Some(supported) = Algorithm::ALL.into_iter().find(|supported| supported.name() == algorithm) else {
             return Err(DigestError::Algorithm { algorithm: algorithm.into() });
         };
-        let expected = 2 * known.length_in_bytes();
+        let expected = 2 * supported.length_in_bytes();
         if hex.len() != expected {
-            let (text, digits, algorithm) = (text.into(), hex.len(), known.name());
+            let (text, digits, algorithm) = (text.into(), hex.len(), supported.name());
             return Err(DigestError::Length { text, digits, algorithm, expected });
         }
         Digest::from_hex(hex).ok_or_else(format)
@@ -266,14 +266,14 @@ mod tests {
     const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn the_digest_of_nothing_is_the_published_one() {
+    fn digest_of_empty_input_matches_sha256_test_vector() {
         assert_eq!(Digest::of(b"").to_string(), EMPTY);
         assert_eq!(EMPTY.parse::<Digest>().unwrap(), Digest::of(b""));
         assert_eq!(ImageId(Digest::of(b"")).short(), "e3b0c44298fc");
     }
 
     #[test]
-    fn malformed_digests_are_refused_by_name() {
+    fn malformed_digests_are_rejected_with_specific_errors() {
         assert!(matches!("e3b0".parse::<Digest>(), Err(DigestError::Format { .. })));
         assert!(matches!("sha384:00".parse::<Digest>(), Err(DigestError::Algorithm { .. })));
         assert!(matches!("sha512:00".parse::<Digest>(), Err(DigestError::Length { expected: 128, .. })));
@@ -284,7 +284,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn every_digest_survives_being_written(content in ".{0,9}", long: bool) {
+        fn digests_round_trip_through_text_and_json(content in ".{0,9}", long: bool) {
             let hasher = Hasher::with_algorithm(if long { Algorithm::Sha512 } else { Algorithm::Sha256 });
             let digest = hasher.digest_bytes(content.as_bytes());
             proptest::prop_assert_eq!(digest.to_string().parse::<Digest>(), Ok(digest));

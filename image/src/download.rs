@@ -32,18 +32,18 @@ pub async fn download<T: Send + 'static>(
         loop {
             let piece = transport.next_body_chunk(&mut response, &mut pace).await;
             let is_last = !matches!(piece, Ok(Some(_)));
-            let (told, failure) = match piece {
+            let (item, failure) = match piece {
                 Ok(piece) => (Ok(piece.unwrap_or_default()), None),
                 Err(error) => (Err(io::Error::other(error.to_string())), Some(error)),
             };
             // A reader that stops early reports its own error.
-            if sender.send(told).await.is_err() || is_last {
+            if sender.send(item).await.is_err() || is_last {
                 return failure;
             }
         }
     };
-    let (failure, taken) = futures::future::join(sending, taking).await;
-    failure.map_or(Ok(taken), Err)
+    let (failure, consumed) = futures::future::join(sending, taking).await;
+    failure.map_or(Ok(consumed), Err)
 }
 
 fn transport_for_url(text: &str, settings: &RegistrySettings) -> Result<(Transport, Url), RegistryError> {
@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
 
-    /// Asks a server that sends `body` and says that it is `length` bytes.
+    /// Downloads from a server that sends `body` and declares a length of `length` bytes.
     async fn asked(status: &str, body: &'static [u8], length: usize) -> Result<io::Result<Vec<u8>>, RegistryError> {
         crate::install_crypto_provider();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -103,17 +103,17 @@ mod tests {
             String::from_utf8_lossy(&request[..count]).into_owned()
         });
         let settings = RegistrySettings::default();
-        let taken = download(&url, &settings, |archive| {
+        let result = download(&url, &settings, |archive| {
             let mut read = Vec::new();
             archive.read_to_end(&mut read).map(|_| read)
         });
-        let taken = taken.await;
+        let result = result.await;
         assert!(server.join().unwrap().starts_with("GET /a/b.tar?c=d HTTP/1.1"));
-        taken
+        result
     }
 
     #[tokio::test]
-    async fn what_is_there_is_read_whole_or_not_at_all() {
+    async fn download_returns_the_complete_body_or_fails() {
         assert_eq!(asked("200 OK", b"archive", 7).await.unwrap().unwrap(), b"archive");
         assert!(asked("200 OK", b"archive", 8).await.is_err());
         assert!(matches!(asked("404 Not Found", b"", 0).await, Err(RegistryError::Status { status: 404, .. })));

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use skep_common::id_map::IdMap;
 
-/// The variables that matter, as paths; one that is empty counts as not set.
+/// The relevant environment variables, as paths; an empty variable counts as unset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Environment {
     /// `HOME`.
@@ -68,7 +68,7 @@ impl Environment {
         Some(directory.join("config.json"))
     }
 
-    /// Whether its variables name a file of credentials that is not there, as before the first login.
+    /// Whether the variables name a credentials file that does not exist, as before the first login.
     #[must_use]
     pub fn names_missing_credentials(&self) -> bool {
         let of_docker = || self.docker_config.as_ref().and_then(|_| self.docker_config_file());
@@ -81,7 +81,7 @@ impl Environment {
         Some(config.join("containers"))
     }
 
-    /// The files that may hold credentials, in the order in which they are looked into.
+    /// The files that may hold credentials, in search order.
     pub(crate) fn credential_files(&self) -> Vec<PathBuf> {
         let mut paths: Vec<PathBuf> = self.registry_auth_file.clone().into_iter().collect();
         paths.extend(self.docker_config_file());
@@ -102,19 +102,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_looked_for_where_the_current_directory_does_not_matter() {
+    fn credential_helper_search_ignores_relative_path_entries() {
         let paths = Environment::new(|name| (name == "PATH").then(|| "/a::b:/c/d:.".into()), 7).program_directories;
         assert_eq!(paths, [PathBuf::from("/a"), "/c/d".into()]);
     }
 
     fn files(variables: &[(&str, &str)]) -> Vec<String> {
-        let value = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
+        let value = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.into());
         let paths = Environment::new(value, 7).credential_files();
         paths.iter().map(|path| path.display().to_string()).collect()
     }
 
     #[test]
-    fn credentials_are_looked_for_where_others_keep_them() {
+    fn credential_search_covers_docker_and_containers_paths() {
         assert_eq!(files(&[]), ["/run/containers/7/auth.json"]);
         assert_eq!(
             files(&[("HOME", "/h"), ("DOCKER_CONFIG", "")]),

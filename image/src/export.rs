@@ -22,11 +22,11 @@ const LAYER_ZSTD_MEDIA_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+zstd
 /// A summary of the manifest with which an image is exported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManifestSummary {
-    /// Its digest.
+    /// The manifest's digest.
     pub digest: Digest,
-    /// What kind of manifest it is.
+    /// The manifest's media type.
     pub media_type: String,
-    /// Its own size, in bytes.
+    /// The size of the manifest itself, in bytes.
     pub size: u64,
     /// Total exported size in bytes, counting layers as stored (usually compressed).
     pub content: u64,
@@ -56,7 +56,7 @@ pub(crate) struct ExportManifest {
 }
 
 impl ExportManifest {
-    /// Finds the manifest of an image, or makes one.
+    /// Loads the manifest of an image, or generates one.
     pub(crate) fn for_image(store: &ImageStore, image: &Image) -> Result<ExportManifest, StoreError> {
         if let Some(digest) = image.manifest
             && let Some(portable) = ExportManifest::load_original_manifest(store, &image.id, digest)?
@@ -102,7 +102,7 @@ impl ExportManifest {
         id: &ImageId,
         digest: Digest,
     ) -> Result<Option<ExportManifest>, StoreError> {
-        // One that is damaged is made anew, too.
+        // A corrupt manifest is regenerated too.
         let Ok(Some(bytes)) = store.read_blob(&digest, MANIFEST_BYTES_MAX) else { return Ok(None) };
         let Ok(Manifest::Image(image)) = Manifest::parse(&digest, &bytes) else { return Ok(None) };
         let is_here = |blob: &Descriptor| store.has_blob(&blob.digest, blob.size);

@@ -19,21 +19,21 @@ use thiserror::Error;
 use crate::digest::Digest;
 use crate::platform::Platform;
 
-/// Manifests larger than this are refused, in bytes (the limit of the distribution specification).
+/// Maximum manifest size, in bytes (the limit of the distribution specification).
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 4 << 20;
-/// Images of more layers are refused: their names must fit in the one page of a mount's options.
+/// Maximum number of layers in an image: their names must fit in one page of mount options.
 pub const LAYERS_MAX: usize = 200;
 /// Maximum nesting depth of indexes.
 pub(crate) const INDEX_DEPTH_MAX: usize = 3;
 
-/// The media types of manifests that are asked for.
+/// The manifest media types requested from registries.
 pub(crate) const ACCEPTED_MEDIA_TYPES: [&str; 4] =
     [OCI_IMAGE_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, IMAGE_MANIFEST_LIST_MEDIA_TYPE];
 
 /// Why a document is not a usable manifest.
 #[derive(Debug, Error)]
 pub enum ManifestError {
-    /// It is not JSON of the expected shape.
+    /// The document is not JSON of the expected shape.
     #[error("manifest {digest} is malformed")]
     Malformed {
         /// The document's digest.
@@ -47,10 +47,10 @@ pub enum ManifestError {
     Ambiguous {
         /// The document's digest.
         digest: Digest,
-        /// What contradicts what.
+        /// A description of the contradiction.
         reason: String,
     },
-    /// It is of Docker's schema 1.
+    /// The manifest uses Docker's schema 1.
     #[error(
         "manifest {digest} is in Docker's image format version 1, which is no longer supported: \
          push the image again with a current tool"
@@ -59,7 +59,7 @@ pub enum ManifestError {
         /// The document's digest.
         digest: Digest,
     },
-    /// It is neither an image nor an index.
+    /// The document is neither an image nor an index.
     #[error("manifest {digest} describes neither an image nor an index: {reason}")]
     Unsupported {
         /// The document's digest.
@@ -67,12 +67,12 @@ pub enum ManifestError {
         /// What it is instead.
         reason: String,
     },
-    /// It lists more layers than can be mounted.
+    /// The manifest lists more layers than can be mounted.
     #[error("manifest {digest} lists {count} layers, at most {LAYERS_MAX} are supported")]
     TooManyLayers {
         /// The document's digest.
         digest: Digest,
-        /// How many it lists.
+        /// The number of layers listed.
         count: usize,
     },
     /// One blob is listed with two sizes.
@@ -82,9 +82,9 @@ pub enum ManifestError {
         digest: Digest,
         /// The blob.
         blob: Digest,
-        /// One size.
+        /// The first size listed.
         first: u64,
-        /// The other.
+        /// The conflicting size.
         second: u64,
     },
 }
@@ -153,18 +153,18 @@ impl Manifest {
         }
         let ambiguous = |reason: &str| ManifestError::Ambiguous { digest, reason: reason.into() };
         let media_type = outline.media_type.unwrap_or_default();
-        let says_index = media_type.contains("image.index") || media_type.contains("manifest.list");
-        let says_image = media_type.contains("image.manifest") || media_type.contains("distribution.manifest.v2");
+        let declares_index = media_type.contains("image.index") || media_type.contains("manifest.list");
+        let declares_image = media_type.contains("image.manifest") || media_type.contains("distribution.manifest.v2");
         match (outline.manifests, outline.config, outline.layers) {
             (Some(_), _, Some(_)) => Err(ambiguous("it has both layers and manifests")),
             (Some(_), Some(_), None) => Err(ambiguous("it has both a configuration and manifests")),
-            (Some(_), None, None) if says_image => Err(ambiguous("it says it is an image but lists manifests")),
+            (Some(_), None, None) if declares_image => Err(ambiguous("it says it is an image but lists manifests")),
             (Some(_), None, None) => {
                 let index: OciImageIndex = parse_json(digest, bytes)?;
                 let entries = index.manifests.into_iter().map(|entry| Descriptor::from_index_entry(digest, entry));
                 Ok(Manifest::Index(entries.collect::<Result<_, _>>()?))
             }
-            (None, Some(_), _) if says_index => Err(ambiguous("it says it is an index but lists layers")),
+            (None, Some(_), _) if declares_index => Err(ambiguous("it says it is an index but lists layers")),
             (None, Some(_), None) => {
                 ImageManifest::from_oci_manifest(digest, parse_layerless_manifest(digest, bytes)?).map(Manifest::Image)
             }
@@ -194,8 +194,8 @@ fn parse_layerless_manifest(digest: Digest, bytes: &[u8]) -> Result<OciImageMani
 
 /// The platforms of an index's entries, ignoring signatures and similar entries that have none.
 pub(crate) fn index_entry_platforms(entries: Vec<Descriptor>) -> Vec<Platform> {
-    let known = entries.into_iter().filter_map(|entry| entry.platform);
-    known.filter(|platform| platform.os != "unknown" && !platform.os.is_empty()).collect()
+    let platforms = entries.into_iter().filter_map(|entry| entry.platform);
+    platforms.filter(|platform| platform.os != "unknown" && !platform.os.is_empty()).collect()
 }
 
 impl Descriptor {
@@ -205,7 +205,7 @@ impl Descriptor {
         Descriptor { media_type: media_type.to_owned(), digest, size, platform, annotations }
     }
 
-    /// `document` is the manifest that lists it.
+    /// `document` is the digest of the manifest that lists this descriptor.
     fn new(document: Digest, wire: OciDescriptor) -> Result<Descriptor, ManifestError> {
         let malformed = |reason: String| {
             let source = serde_json::Error::custom(reason);
@@ -213,7 +213,7 @@ impl Descriptor {
         };
         let digest = wire.digest.parse().map_err(|error| malformed(format!("{error}")))?;
         let size = u64::try_from(wire.size).map_err(|_| malformed(format!("invalid size {}", wire.size)))?;
-        // As docker on Linux: the registry is asked for every layer, whatever addresses (`urls`) a manifest names.
+        // Like Docker on Linux, fetch every layer from the registry and ignore the manifest's `urls`.
         let annotations = wire.annotations.unwrap_or_default();
         Ok(Descriptor { annotations, ..Descriptor::for_local_blob(&wire.media_type, digest, size) })
     }
@@ -257,7 +257,7 @@ impl ImageManifest {
     pub(crate) fn non_image_media_type(&self) -> Option<&str> {
         let is_images = |kind: &&str| [IMAGE_CONFIG_MEDIA_TYPE, IMAGE_DOCKER_CONFIG_MEDIA_TYPE].contains(kind);
         let config = Some(self.config.media_type.as_str()).filter(|kind| !is_images(kind));
-        // No layer is JSON.
+        // An image layer never has a JSON media type.
         config
             .into_iter()
             .chain(self.layers.iter().map(|layer| layer.media_type.as_str()))
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn images_and_indexes_are_told_apart() {
+    fn manifest_parser_distinguishes_images_from_indexes() {
         let image = parse(&format!(r#"{{"schemaVersion":2,"config":{A},"layers":[{A}]}}"#)).unwrap();
         assert!(matches!(image, Manifest::Image(image) if image.layers.len() == 1));
         let index = parse(&format!(r#"{{"schemaVersion":2,"manifests":[{A}]}}"#)).unwrap();
@@ -290,24 +290,24 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_image_is_told_by_what_it_holds() {
-        let held = |config: &str, layer: &str| {
+    fn non_image_artifacts_are_detected_by_media_type() {
+        let artifact_type = |config: &str, layer: &str| {
             let [config, layer] = [config, layer].map(|kind| A.replace("application/octet-stream", kind));
             let manifest = parse(&format!(r#"{{"schemaVersion":2,"config":{config},"layers":[{layer}]}}"#)).unwrap();
             let Manifest::Image(manifest) = manifest else { panic!("an index") };
             manifest.non_image_media_type().map(str::to_owned)
         };
         let layer = "application/vnd.oci.image.layer.v1.tar+gzip";
-        assert_eq!(held(IMAGE_CONFIG_MEDIA_TYPE, layer), None);
-        assert_eq!(held(IMAGE_DOCKER_CONFIG_MEDIA_TYPE, "application/octet-stream"), None);
+        assert_eq!(artifact_type(IMAGE_CONFIG_MEDIA_TYPE, layer), None);
+        assert_eq!(artifact_type(IMAGE_DOCKER_CONFIG_MEDIA_TYPE, "application/octet-stream"), None);
         for other in ["application/vnd.dev.cosign.simplesigning.v1+json", "application/vnd.cncf.helm.config.v1+json"] {
-            assert_eq!(held(IMAGE_CONFIG_MEDIA_TYPE, other).as_deref(), Some(other));
-            assert_eq!(held(other, layer).as_deref(), Some(other));
+            assert_eq!(artifact_type(IMAGE_CONFIG_MEDIA_TYPE, other).as_deref(), Some(other));
+            assert_eq!(artifact_type(other, layer).as_deref(), Some(other));
         }
     }
 
     #[test]
-    fn what_could_be_read_two_ways_is_refused() {
+    fn manifest_that_is_both_image_and_index_is_rejected() {
         for json in [
             format!(r#"{{"schemaVersion":2,"config":{A},"layers":[{A}],"manifests":[{A}]}}"#),
             format!(r#"{{"schemaVersion":2,"layers":[{A}],"manifests":[{A}]}}"#),
@@ -320,19 +320,19 @@ mod tests {
     }
 
     #[test]
-    fn hostile_manifests_are_read_or_refused() {
+    fn hostile_manifests_are_parsed_or_rejected() {
         let image =
             format!(r#"{{"schemaVersion":2,"mediaType":"{OCI_IMAGE_MEDIA_TYPE}","config":{A},"layers":[{A}]}}"#);
         let index = format!(r#"{{"schemaVersion":2,"mediaType":"{OCI_IMAGE_INDEX_MEDIA_TYPE}","manifests":[{A}]}}"#);
-        for sound in [image, index] {
-            parse(&sound).unwrap();
-            let sound = serde_json::from_str(&sound).unwrap();
-            skep_test_support::fuzz_json::each(&sound, |document| _ = parse(&document.to_string()));
+        for valid in [image, index] {
+            parse(&valid).unwrap();
+            let valid = serde_json::from_str(&valid).unwrap();
+            skep_test_support::fuzz_json::each(&valid, |document| _ = parse(&document.to_string()));
         }
     }
 
     #[test]
-    fn old_and_oversized_manifests_are_refused_and_foreign_layers_are_not() {
+    fn schema1_and_oversized_manifests_are_rejected_but_foreign_layers_parse() {
         assert!(matches!(parse(r#"{"schemaVersion":1,"fsLayers":[]}"#), Err(ManifestError::Schema1 { .. })));
         assert!(matches!(parse("{}"), Err(ManifestError::Unsupported { .. })));
         assert!(matches!(parse("null"), Err(ManifestError::Malformed { .. })));

@@ -85,8 +85,8 @@ pub struct OwnImage {
 pub fn list_local_only_images(store: &ImageStore) -> Result<Vec<OwnImage>, StoreError> {
     let described = |(tag, image): (Reference, Image)| {
         // Without all layer archives the image cannot be served to peers.
-        let made = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
-        let digest = repo_digest_for(&image, &tag).or_else(made)?;
+        let computed_digest = || Some(ExportManifest::for_image(store, &image).ok()?.digest);
+        let digest = repo_digest_for(&image, &tag).or_else(computed_digest)?;
         let platforms = image_platforms(store, &image, &digest).ok()?;
         Some(OwnImage { id: image.id, tag, digest, platforms })
     };
@@ -95,7 +95,7 @@ pub fn list_local_only_images(store: &ImageStore) -> Result<Vec<OwnImage>, Store
 
 /// The image's repo digest in the tag's repository.
 fn repo_digest_for(image: &Image, tag: &Reference) -> Option<Digest> {
-    image.repo_digests.iter().find(|known| known.name() == tag.name())?.digest().copied()
+    image.repo_digests.iter().find(|repo_digest| repo_digest.name() == tag.name())?.digest().copied()
 }
 
 /// Pins a tag to the digest of the local image with that tag, and records that digest reference. An image that was
@@ -118,11 +118,11 @@ pub fn pin_image_to_digest(store: &ImageStore, id: &ImageId, name: &Reference) -
         return Ok(tag.with_digest(digest));
     }
     let work = store.create_work_dir()?;
-    let mut held = GcRoots { images: [id].into(), blobs: store.layer_archives(&image), ..GcRoots::default() };
-    store.protect_from_gc(&work, &held)?;
+    let mut gc_roots = GcRoots { images: [id].into(), blobs: store.layer_archives(&image), ..GcRoots::default() };
+    store.protect_from_gc(&work, &gc_roots)?;
     let portable = ExportManifest::for_image(store, &image)?;
-    held.blobs.insert(portable.digest);
-    store.protect_from_gc(&work, &held)?;
+    gc_roots.blobs.insert(portable.digest);
+    store.protect_from_gc(&work, &gc_roots)?;
     store.put_blob_if_missing(&work, &portable.digest, &portable.bytes, true)?;
     let layers = portable.layers.iter().map(|layer| layer.digest);
     let pinned = tag.with_digest_only(portable.digest);

@@ -36,13 +36,13 @@ pub struct Platform {
     /// The architecture as a GOARCH name: `amd64`, `arm64`.
     #[serde(default)]
     pub architecture: String,
-    /// Which generation of the architecture: `v8`, `v7`; on amd64 `v1` to `v4`.
+    /// The CPU variant: `v8`, `v7`; on amd64 `v1` to `v4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
 }
 
 impl Platform {
-    /// The platform of this machine.
+    /// The platform of this host.
     #[must_use]
     pub fn host() -> Platform {
         let architecture = skep_common::host_architecture();
@@ -55,7 +55,7 @@ impl Platform {
         Platform { os: "linux".into(), architecture: architecture.into(), variant: variant.map(str::to_owned) }
     }
 
-    /// How well an image made for `offered` runs here: greater is better, `None` is not at all.
+    /// How well an image built for `offered` suits this platform: higher is better, and `None` means that it cannot run.
     fn compatibility_score(&self, offered: &Platform) -> Option<u32> {
         if offered.os != self.os || skep_common::to_go_architecture(&offered.architecture) != self.architecture {
             return None;
@@ -66,9 +66,9 @@ impl Platform {
             "arm" => 7,
             _ => 0,
         };
-        let wanted = variant_number(self.variant.as_deref()).unwrap_or(baseline);
-        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline.min(wanted));
-        (offered <= wanted).then_some(offered)
+        let supported = variant_number(self.variant.as_deref()).unwrap_or(baseline);
+        let offered = variant_number(offered.variant.as_deref()).unwrap_or(baseline.min(supported));
+        (offered <= supported).then_some(offered)
     }
 
     /// Whether an image built for `offered` runs here. An image that declares no architecture is accepted.
@@ -94,7 +94,7 @@ impl Platform {
                 best = Some((position, score));
             }
         }
-        // An index of one entry without a label can only mean that entry.
+        // If an index has a single entry without a platform, choose that entry.
         best.map(|(position, _)| position).or((count == 1).then(|| unlabelled.first().copied()).flatten())
     }
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_variant_that_runs_is_chosen() {
+    fn platform_match_picks_highest_compatible_variant() {
         assert_eq!(choose("linux/amd64", &["linux/arm64", "linux/amd64"]), Some(1));
         assert_eq!(choose("linux/amd64/v3", &["linux/amd64/v4", "linux/amd64/v2", "linux/amd64"]), Some(1));
         assert_eq!(choose("linux/amd64/v1", &["linux/amd64/v2"]), None);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_entry_without_a_platform_is_taken() {
+    fn sole_index_entry_without_platform_is_selected() {
         let host: Platform = "linux/amd64".parse().unwrap();
         assert_eq!(host.choose_best_match([None].into_iter()), Some(0));
         assert_eq!(host.choose_best_match([None, None].into_iter()), None);
@@ -181,9 +181,10 @@ mod tests {
     }
 
     #[test]
-    fn an_image_for_another_processor_does_not_run() {
-        let runs =
-            |here: &str, there: &str| here.parse::<Platform>().unwrap().can_run_image_for(&there.parse().unwrap());
+    fn image_for_other_architecture_or_os_cannot_run() {
+        let runs = |host_platform: &str, image_platform: &str| {
+            host_platform.parse::<Platform>().unwrap().can_run_image_for(&image_platform.parse().unwrap())
+        };
         assert!(runs("linux/amd64", "linux/amd64") && runs("linux/arm64", "linux/arm64/v8"));
         assert!(!runs("linux/arm64", "linux/amd64") && !runs("linux/amd64", "windows/amd64"));
         assert!(Platform::host().can_run_image_for(&Platform {
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn platforms_are_read_and_written() {
+    fn platform_strings_are_parsed_and_normalized() {
         assert_eq!("linux/x86_64".parse::<Platform>().unwrap().to_string(), "linux/amd64");
         assert_eq!("linux/arm/v7".parse::<Platform>().unwrap().to_string(), "linux/arm/v7");
         for text in ["", "linux", "linux/", "a/b/c/d", "linux/am d64"] {

@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use crate::digest::{Digest, DigestError};
 
-/// The domain of references that name none.
+/// The domain of references that do not specify one.
 pub(crate) const DEFAULT_DOMAIN: &str = "docker.io";
 const LEGACY_DEFAULT_DOMAIN: &str = "index.docker.io";
 const OFFICIAL_PREFIX: &str = "library/";
@@ -24,7 +24,7 @@ const TAG_BYTES_MAX: usize = 128;
 /// Why a text is not an image reference.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ReferenceError {
-    /// It does not follow the grammar.
+    /// The reference does not follow the grammar.
     #[error("invalid reference format: {text:?}: {reason}")]
     Format {
         /// The input text.
@@ -111,7 +111,7 @@ impl Reference {
         self.digest.as_ref()
     }
 
-    /// The name as people write it: `nginx`, `localhost:5000/x`.
+    /// The name in its short form: `nginx`, `localhost:5000/x`.
     #[must_use]
     pub fn familiar_name(&self) -> String {
         let short = match self.path.strip_prefix(OFFICIAL_PREFIX) {
@@ -124,7 +124,7 @@ impl Reference {
         if unambiguous { short.to_owned() } else { self.name() }
     }
 
-    /// The reference as people write it, with tag and digest: `nginx:latest`.
+    /// The reference in its short form, with tag and digest: `nginx:latest`.
     #[must_use]
     pub fn familiar_reference(&self) -> String {
         self.familiar_name() + &self.tag_and_digest_suffix()
@@ -174,7 +174,7 @@ impl Reference {
         Reference { tag: None, digest: Some(digest), ..self.clone() }
     }
 
-    /// The same without its digest; a reference that had no tag gets `latest`.
+    /// The reference without its digest; if it had no tag, it gets `latest`.
     #[must_use]
     pub(crate) fn without_digest(&self) -> Reference {
         let tag = self.tag.clone().unwrap_or_else(|| DEFAULT_TAG.into());

@@ -21,7 +21,7 @@ fn check_refused(text: &str, message: &str) {
 }
 
 #[test]
-fn references_are_normalised_as_docker_does() {
+fn image_references_are_normalised_like_docker() {
     check("nginx", "docker.io/library/nginx:latest", "nginx:latest");
     check("nginx:alpine", "docker.io/library/nginx:alpine", "nginx:alpine");
     check("docker.io/nginx", "docker.io/library/nginx:latest", "nginx:latest");
@@ -37,7 +37,7 @@ fn references_are_normalised_as_docker_does() {
 }
 
 #[test]
-fn digests_stand_alone_or_beside_a_tag() {
+fn image_reference_accepts_digest_with_or_without_tag() {
     check(&format!("nginx@{DIGEST}"), &format!("docker.io/library/nginx@{DIGEST}"), &format!("nginx@{DIGEST}"));
     let both: Reference = format!("nginx:1.25@{DIGEST}").parse().unwrap();
     assert_eq!(both.tag(), Some("1.25"));
@@ -47,7 +47,7 @@ fn digests_stand_alone_or_beside_a_tag() {
 }
 
 #[test]
-fn malformed_references_are_refused_in_dockers_words() {
+fn malformed_image_reference_is_rejected_with_docker_message() {
     check_refused("Nginx", "invalid reference format: repository name (library/Nginx) must be lowercase");
     check_refused("a/Nginx:X", "repository name (a/Nginx) must be lowercase");
     check_refused(&DIGEST[7..], "cannot specify 64-byte hexadecimal strings");
@@ -86,7 +86,7 @@ fn malformed_references_are_refused_in_dockers_words() {
 
 proptest! {
     #[test]
-    fn hostile_references_are_refused_or_stable(text in "[a-zA-Z0-9./:@_-]{0,40}") {
+    fn hostile_image_reference_is_rejected_or_round_trips(text in "[a-zA-Z0-9./:@_-]{0,40}") {
         if let Ok(reference) = text.parse::<Reference>() {
             prop_assert_eq!(&reference.canonical().parse::<Reference>().unwrap(), &reference);
             prop_assert_eq!(&reference.familiar_reference().parse::<Reference>().unwrap(), &reference);
@@ -95,14 +95,14 @@ proptest! {
     }
 
     #[test]
-    fn hostile_references_lead_nowhere_else(text in "\\PC{0,40}") {
+    fn hostile_image_reference_has_no_path_traversal(text in "\\PC{0,40}") {
         if let Ok(reference) = text.parse::<Reference>() {
             prop_assert!(!reference.path().contains("..") && !reference.path().starts_with('/'));
         }
     }
 
     #[test]
-    fn well_formed_references_are_accepted(
+    fn well_formed_image_references_are_accepted(
         domain in "[a-z]{1,5}\\.[a-z]{2,4}(:[1-9][0-9]{0,3})?/",
         path in "[a-z0-9]{1,8}((\\.|_|__|-{1,3})[a-z0-9]{1,5}){0,2}(/[a-z0-9]{1,6}){0,2}",
         tag in "(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,20})?",

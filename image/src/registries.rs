@@ -53,12 +53,12 @@ pub enum RegistriesError {
         /// The file.
         path: PathBuf,
     },
-    /// An entry makes no sense.
+    /// An entry is invalid.
     #[error("the registries configuration {path} has a bad entry: {reason}")]
     BadEntry {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// Why the entry is invalid.
         reason: String,
     },
     /// The registry is blocked.
@@ -66,9 +66,9 @@ pub enum RegistriesError {
     Blocked {
         /// The entry that blocks it.
         prefix: String,
-        /// The file it is in.
+        /// The file that contains the entry.
         path: PathBuf,
-        /// What was to be pulled.
+        /// The requested image.
         reference: String,
     },
 }
@@ -76,7 +76,7 @@ pub enum RegistriesError {
 /// How to talk to a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scheme {
-    /// TLS with a certificate that is checked.
+    /// TLS with certificate verification.
     Https,
     /// No TLS.
     Http,
@@ -91,9 +91,9 @@ pub struct Endpoint {
     pub host: String,
     /// The registry name under which credentials are stored.
     pub registry: String,
-    /// The repository there.
+    /// The repository at this endpoint.
     pub repository: String,
-    /// How to talk to it.
+    /// How to connect to the endpoint.
     pub scheme: Scheme,
     /// Whether it is a mirror of the upstream registry.
     pub is_mirror: bool,
@@ -267,10 +267,12 @@ impl Registries {
     /// the user named. It is insecure if any entry marks that location so.
     #[must_use]
     pub(crate) fn login_endpoints(&self, registry: &str) -> Vec<Endpoint> {
-        let is_it = |place: &str| place.split('/').next() == Some(registry);
+        let is_on_registry = |address: &str| address.split('/').next() == Some(registry);
         let insecure = self.entries.values().any(|entry| {
             let mirrors = entry.mirrors.iter().map(|mirror| (&mirror.location, mirror.insecure));
-            mirrors.chain([(&entry.location, entry.insecure)]).any(|(place, insecure)| insecure && is_it(place))
+            mirrors
+                .chain([(&entry.location, entry.insecure)])
+                .any(|(address, insecure)| insecure && is_on_registry(address))
         });
         endpoints_for_location(registry, insecure || self.docker.is_insecure(registry), false)
     }
@@ -294,7 +296,7 @@ impl Registries {
             let (prefix, path) = (prefix.clone(), entry.file.clone());
             return Err(RegistriesError::Blocked { prefix, path, reference: reference.familiar_reference() });
         }
-        // What a prefix with a tag matched is longer than the name.
+        // A prefix that includes a tag matches beyond the end of the name.
         let rest = name.get(matched..).unwrap_or_default();
         let by_digest = reference.digest().is_some();
         let mut endpoints = Vec::new();
@@ -312,15 +314,15 @@ impl Registries {
 impl Entry {
     fn from_wire(path: &Path, wire: WireEntry) -> Result<(String, Entry), RegistriesError> {
         let bad = |reason: String| RegistriesError::BadEntry { path: path.into(), reason };
-        let clean = |text: &str, what: &str| {
+        let clean = |text: &str, field: &str| {
             let text = text.trim_end_matches('/');
             if text.contains("://") {
                 return Err(bad(format!(
-                    "{what} {text:?} has a scheme; write the host only, and insecure = true for http"
+                    "{field} {text:?} has a scheme; write the host only, and insecure = true for http"
                 )));
             }
             if text.is_empty() || text.contains(|c: char| c.is_whitespace() || c.is_control() || "?#\\".contains(c)) {
-                return Err(bad(format!("{what} {text:?} is not a registry or repository")));
+                return Err(bad(format!("{field} {text:?} is not a registry or repository")));
             }
             Ok(text.to_owned())
         };
@@ -372,14 +374,14 @@ fn endpoints_for_location(location: &str, insecure: bool, is_mirror: bool) -> Ve
     let (registry, repository) = location.split_once('/').unwrap_or((location, ""));
     let host = if registry == DEFAULT_DOMAIN { DOCKER_HUB } else { registry };
     let schemes: &[Scheme] = if insecure { &[Scheme::HttpsUnverified, Scheme::Http] } else { &[Scheme::Https] };
-    let make = |scheme: &Scheme| Endpoint {
+    let to_endpoint = |scheme: &Scheme| Endpoint {
         host: host.into(),
         registry: registry.into(),
         repository: repository.into(),
         scheme: *scheme,
         is_mirror,
     };
-    schemes.iter().map(make).collect()
+    schemes.iter().map(to_endpoint).collect()
 }
 
 fn ignore_missing_file(result: Result<(), RegistriesError>) -> Result<(), RegistriesError> {
@@ -402,7 +404,7 @@ mod tests {
     #[track_caller]
     fn check(text: &str, reference: &str, expected: &[&str]) {
         let endpoints = registries(text).unwrap().endpoints(&reference.parse().unwrap()).unwrap();
-        let shown = |endpoint: &Endpoint| {
+        let to_url = |endpoint: &Endpoint| {
             let scheme = match endpoint.scheme {
                 Scheme::Https => "https",
                 Scheme::Http => "http",
@@ -410,11 +412,11 @@ mod tests {
             };
             format!("{scheme}://{}/{}", endpoint.host, endpoint.repository)
         };
-        assert_eq!(endpoints.iter().map(shown).collect::<Vec<_>>(), expected);
+        assert_eq!(endpoints.iter().map(to_url).collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn without_an_entry_the_registry_itself_is_asked() {
+    fn registry_without_config_entry_is_contacted_directly() {
         check("", "nginx", &["https://registry-1.docker.io/library/nginx"]);
         check("", "quay.io/a/b", &["https://quay.io/a/b"]);
         check("", "localhost:5000/a", &["unverified://localhost:5000/a", "http://localhost:5000/a"]);
@@ -423,19 +425,19 @@ mod tests {
     }
 
     #[test]
-    fn hostile_files_name_places_or_are_refused() {
+    fn hostile_registries_conf_does_not_panic() {
         let mirror = serde_json::json!({"location": "c.io/d", "insecure": true, "pull-from-mirror": "digest-only"});
         let entry =
             serde_json::json!({"prefix": "a.io/b", "location": "b.io:5000", "blocked": false, "mirror": [mirror]});
-        let sound = serde_json::json!({"unqualified-search-registries": ["docker.io"], "registry": [entry]});
-        let ask = |text: &str| registries(text)?.endpoints(&"a.io/b/app:1".parse().unwrap());
-        ask(&toml::to_string(&sound).unwrap()).unwrap();
-        // Not all that JSON says can be said in TOML.
-        skep_test_support::fuzz_json::each(&sound, |file| _ = toml::to_string(&file).map(|text| ask(&text)));
+        let valid = serde_json::json!({"unqualified-search-registries": ["docker.io"], "registry": [entry]});
+        let resolve = |text: &str| registries(text)?.endpoints(&"a.io/b/app:1".parse().unwrap());
+        resolve(&toml::to_string(&valid).unwrap()).unwrap();
+        // Not every JSON value can be represented in TOML.
+        skep_test_support::fuzz_json::each(&valid, |file| _ = toml::to_string(&file).map(|text| resolve(&text)));
     }
 
     #[test]
-    fn mirrors_come_before_the_rewritten_location() {
+    fn registry_mirrors_precede_rewritten_location() {
         let text = r#"
             [[registry]]
             prefix = "docker.io"
@@ -465,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_wins_and_ends_at_a_boundary() {
+    fn longest_registry_prefix_wins_and_matches_at_boundary() {
         let text = r#"
             [[registry]]
             prefix = "a.io"
@@ -493,21 +495,24 @@ mod tests {
     }
 
     #[test]
-    fn logging_in_asks_the_named_registry_and_no_other() {
+    fn registry_login_ignores_mirrors_and_rewritten_locations() {
         let text = "[[registry]]\nprefix='docker.io'\nlocation='10.0.0.1:5000/hub'\ninsecure=true\n\
                     [[registry.mirror]]\nlocation='m.io'\n";
-        let shown = |registry: &str| -> Vec<(String, Scheme)> {
+        let login_targets = |registry: &str| -> Vec<(String, Scheme)> {
             let endpoints = registries(text).unwrap().login_endpoints(registry);
             endpoints.into_iter().map(|endpoint| (endpoint.host, endpoint.scheme)).collect()
         };
-        let place = "10.0.0.1:5000".to_owned();
-        assert_eq!(shown("10.0.0.1:5000"), [(place.clone(), Scheme::HttpsUnverified), (place, Scheme::Http)]);
-        assert_eq!(shown("docker.io"), [(DOCKER_HUB.to_owned(), Scheme::Https)]);
-        assert_eq!(shown("m.io"), [("m.io".to_owned(), Scheme::Https)]);
+        let address = "10.0.0.1:5000".to_owned();
+        assert_eq!(
+            login_targets("10.0.0.1:5000"),
+            [(address.clone(), Scheme::HttpsUnverified), (address, Scheme::Http)]
+        );
+        assert_eq!(login_targets("docker.io"), [(DOCKER_HUB.to_owned(), Scheme::Https)]);
+        assert_eq!(login_targets("m.io"), [("m.io".to_owned(), Scheme::Https)]);
     }
 
     #[test]
-    fn a_wildcard_without_location_keeps_the_name() {
+    fn wildcard_registry_prefix_without_location_keeps_image_name() {
         check(
             "[[registry]]\nprefix='*.b.io'\ninsecure=true",
             "x.b.io/a",
@@ -525,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_users_own_files_are_read() {
+    fn user_registries_conf_and_drop_ins_are_loaded() {
         let home = tempfile::tempdir().unwrap();
         let directory = home.path().join(".config/containers");
         fs::create_dir_all(directory.join("registries.conf.d")).unwrap();
@@ -538,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_files_are_refused_with_a_remedy() {
+    fn invalid_registries_conf_and_blocked_registry_give_clear_errors() {
         let message = |text| registries(text).unwrap_err().to_string();
         assert!(message("[[registry]]").contains("neither a prefix nor a location"));
         assert!(message("[[registry]]\nlocation='http://x'").contains("has a scheme"));
@@ -551,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_the_directory_override_in_order() {
+    fn registries_conf_drop_ins_override_in_name_order() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("registries.conf");
         let drop_ins = directory.path().join("d");

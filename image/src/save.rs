@@ -33,7 +33,7 @@ pub enum SaveError {
 }
 
 impl SaveError {
-    /// What kind of failure this is.
+    /// The error's kind.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -48,7 +48,7 @@ impl SaveError {
 pub struct SavedImage {
     /// The image.
     pub image: Image,
-    /// The names that it gets in the archive.
+    /// The image's references in the archive.
     pub names: Vec<Reference>,
     _lease: Lease,
 }
@@ -59,14 +59,14 @@ impl SavedImage {
     ///
     /// # Errors
     /// As [`ImageStore::resolve`].
-    pub fn find(store: &ImageStore, word: &str) -> Result<Vec<SavedImage>, StoreError> {
-        let tags = match Reference::repository(word) {
+    pub fn find(store: &ImageStore, name_or_id: &str) -> Result<Vec<SavedImage>, StoreError> {
+        let tags = match Reference::repository(name_or_id) {
             Some(repository) => store.repository_tags(&repository)?,
             None => Vec::new(),
         };
         if tags.is_empty() {
-            let (image, lease) = store.resolve_pinned(word)?;
-            let by_name = word.parse::<Reference>().ok().filter(|name| image.references.contains(name));
+            let (image, lease) = store.resolve_pinned(name_or_id)?;
+            let by_name = name_or_id.parse::<Reference>().ok().filter(|name| image.references.contains(name));
             return Ok(vec![SavedImage { image, names: by_name.into_iter().collect(), _lease: lease }]);
         }
         let pinned = |(name, id): (Reference, crate::ImageId)| {
@@ -104,10 +104,10 @@ pub fn save_without_layers(
         let portable = ExportManifest::for_image(store, image)?;
         let layers = image.layers.iter().zip(&portable.layers);
         omitted_blobs.extend(layers.filter(|(layer, _)| omitted.contains(&layer.diff_id)).map(|(_, blob)| blob.digest));
-        let (_, known) = contents.entry(image.id).or_insert((portable, Vec::new()));
-        known.extend(names.iter().cloned());
-        known.sort();
-        known.dedup();
+        let (_, references) = contents.entry(image.id).or_insert((portable, Vec::new()));
+        references.extend(names.iter().cloned());
+        references.sort();
+        references.dedup();
     }
     let mut blobs: BTreeMap<Digest, Option<&[u8]>> = BTreeMap::new();
     for (portable, _) in contents.values() {
@@ -146,12 +146,12 @@ fn oci_index_entries(portable: &ExportManifest, names: &[Reference]) -> Vec<Valu
     if names.is_empty() {
         return vec![entry];
     }
-    let named = |name: &Reference| {
+    let entry_for_name = |name: &Reference| {
         let mut entry = entry.clone();
         entry["annotations"] = json!({NAME_ANNOTATION: name.canonical(), TAG_ANNOTATION: name.tag()});
         entry
     };
-    names.iter().map(named).collect()
+    names.iter().map(entry_for_name).collect()
 }
 
 fn docker_manifest_entry(portable: &ExportManifest, names: &[Reference]) -> Value {
@@ -217,13 +217,13 @@ impl<W: Write> TarWriter<W> {
         self.tar_header(name, EntryType::Regular, 0o644, size)?;
         let mut hasher = Hasher::with_algorithm_of(digest);
         let mut buffer = vec![0; BUFFER_BYTES];
-        let mut left = size;
-        while left > 0 {
-            let wanted = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-            file.read_exact(&mut buffer[..wanted]).during("read", &path)?;
-            hasher.update(&buffer[..wanted]);
-            self.write_bytes(&buffer[..wanted])?;
-            left -= wanted as u64;
+        let mut remaining = size;
+        while remaining > 0 {
+            let chunk_size = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            file.read_exact(&mut buffer[..chunk_size]).during("read", &path)?;
+            hasher.update(&buffer[..chunk_size]);
+            self.write_bytes(&buffer[..chunk_size])?;
+            remaining -= chunk_size as u64;
         }
         let actual = hasher.finish();
         if actual != *digest {
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::builder::Draft;
 
-    /// Packs a layer anew, and clears up, before it takes anything.
+    /// A writer that repacks a layer and collects garbage before it accepts any bytes.
     struct Busy<'a> {
         store: &'a ImageStore,
         layer: Digest,
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_saved_stays_in_the_form_that_it_had() {
+    fn image_save_keeps_its_layer_blob_during_concurrent_repack() {
         let directory = tempfile::tempdir().unwrap();
         let store = ImageStore::open(directory.path()).unwrap();
         let mut draft = Draft::new(&store, None).unwrap();

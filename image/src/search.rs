@@ -5,35 +5,35 @@ use crate::reference::DEFAULT_DOMAIN;
 use crate::registries::{DOCKER_HUB, Endpoint};
 use crate::registry::SearchResult;
 
-/// Where Docker Hub is searched.
+/// The host of Docker Hub's search API.
 const DOCKER_HUB_SEARCH: &str = "index.docker.io";
 
-/// Asks a registry for repositories. The term may begin with a registry, as the name of an image does.
+/// Searches a registry for repositories. Like an image name, the term may start with a registry host.
 ///
 /// # Errors
 /// See [`PullError`].
 pub async fn search(term: &str, limit: u32, options: &PullOptions) -> Result<Vec<SearchResult>, PullError> {
-    let (registry, words) = split_search_term(term);
+    let (registry, query) = split_search_term(term);
     // The repository is a placeholder: only the registry's endpoints are needed.
     let any = format!("{registry}/library/any").parse().map_err(PullError::Name)?;
-    let mut places = options.registries.endpoints(&any).map_err(PullError::Registries)?;
-    places.retain(|place| !place.is_mirror);
-    for Endpoint { host, repository, .. } in &mut places {
+    let mut endpoints = options.registries.endpoints(&any).map_err(PullError::Registries)?;
+    endpoints.retain(|endpoint| !endpoint.is_mirror);
+    for Endpoint { host, repository, .. } in &mut endpoints {
         repository.clear();
         if host == DOCKER_HUB {
             *host = DOCKER_HUB_SEARCH.to_owned();
         }
     }
-    options.repository_client_at(&any, places).await?.search(words, limit).await.map_err(PullError::Registry)
+    options.repository_client_at(&any, endpoints).await?.search(query, limit).await.map_err(PullError::Registry)
 }
 
 /// Splits a search term into registry and query, by Docker's rule for registry prefixes.
 fn split_search_term(term: &str) -> (&str, &str) {
-    let (registry, words) = match term.split_once('/') {
+    let (registry, query) = match term.split_once('/') {
         Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (first, rest),
         _ => (DEFAULT_DOMAIN, term),
     };
-    (registry, words.strip_prefix("library/").filter(|_| registry == DEFAULT_DOMAIN).unwrap_or(words))
+    (registry, query.strip_prefix("library/").filter(|_| registry == DEFAULT_DOMAIN).unwrap_or(query))
 }
 
 #[cfg(test)]
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_may_stand_in_front() {
+    fn search_term_is_split_into_registry_and_query() {
         for (term, expected) in [
             ("nginx", ("docker.io", "nginx")),
             ("library/nginx", ("docker.io", "nginx")),

@@ -62,7 +62,7 @@ pub(crate) struct LayerStream<R> {
 }
 
 impl<R: Read> LayerStream<R> {
-    /// `expected` is the digest that it should have, if it is known. `consumed` tells others how many bytes were read.
+    /// `expected` is the stream's digest, if known. `consumed` reports the number of bytes read to other threads.
     pub(crate) fn new(
         source: R,
         copy: Option<&Path>,

@@ -226,8 +226,8 @@ impl<R: BufRead> Archive<R> {
 
     fn build_entry(&mut self, header: &Header, size: u64, extensions: Extensions) -> Result<Entry, ArchiveError> {
         let pax = parse_pax(self.global.clone(), &extensions.pax.unwrap_or_default())?;
-        let named = merge_long_names(extensions.path, pax.path)?;
-        let path = pax.sparse.as_ref().and_then(|sparse| sparse.name.clone()).or(named);
+        let long_name = merge_long_names(extensions.path, pax.path)?;
+        let path = pax.sparse.as_ref().and_then(|sparse| sparse.name.clone()).or(long_name);
         let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
         let in_header = || header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
         let link = merge_long_names(extensions.link, pax.link)?.unwrap_or_else(in_header);

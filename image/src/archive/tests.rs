@@ -8,7 +8,7 @@ use super::*;
 
 const ALL_OPTIONS: [Options; 3] = [Options::IMAGE, Options::VOLUME, Options::FILES];
 
-/// An archive under construction; headers are written as given, also impossible ones.
+/// A tar builder that also writes invalid headers.
 #[derive(Default)]
 pub(crate) struct Builder(pub(crate) Vec<u8>);
 

@@ -1,9 +1,9 @@
 //! Looks up registry credentials in Docker's `config.json` and the containers tools' `auth.json`.
 //!
-//! Order: REGISTRY_AUTH_FILE, docker's config.json, then auth.json in XDG_RUNTIME_DIR (or /run/containers)
-//! and in ~/.config/containers. The first file that knows the registry counts; in a file, the entry
-//! whose name covers most of the repository (containers-auth.json(5)). Where a file names a [program](super::helper) for a
-//! registry, that is asked before the file's entries.
+//! Order: `REGISTRY_AUTH_FILE`, Docker's `config.json`, then `auth.json` in `XDG_RUNTIME_DIR` (or `/run/containers`) and in
+//! `~/.config/containers`. The first file that has the registry wins; within a file, the entry with the longest matching repository prefix
+//! (containers-auth.json(5)). If a file names a [credential helper](super::helper) for a registry, the helper is queried before the file's
+//! entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -44,7 +44,7 @@ pub struct StoredCredentials {
     pub trouble: Option<String>,
 }
 
-/// A file, as docker and the containers tools write it.
+/// A credentials file in the format of Docker and the containers tools.
 #[derive(Default, Deserialize)]
 pub(super) struct AuthFile {
     #[serde(default)]
@@ -93,21 +93,21 @@ impl CredentialFiles {
         if let Some(lookup) = self.lookup {
             return Ok(match lookup(registry, repository) {
                 Ok(credentials) => StoredCredentials { credentials, trouble: None },
-                Err(trouble) => StoredCredentials { credentials: None, trouble: Some(trouble) },
+                Err(helper_error) => StoredCredentials { credentials: None, trouble: Some(helper_error) },
             });
         }
-        let mut trouble = None;
+        let mut helper_error = None;
         for path in &self.paths {
             let Some(file) = read_auth_file(path)? else { continue };
             let helper = file.credential_helper_for(registry, &self.program_directories);
-            let kept = helper
+            let from_helper = helper
                 .map_or(Ok(None), |helper| helper.get_credentials(&docker_server_key(registry)))
                 .unwrap_or_else(|error| {
-                    trouble.get_or_insert_with(|| chain_of(&error));
+                    helper_error.get_or_insert_with(|| chain_of(&error));
                     None
                 });
             // The file may still have credentials from before it named a helper.
-            let credentials = match kept {
+            let credentials = match from_helper {
                 Some(credentials) => Some(credentials),
                 None => file.decode_credentials(registry, repository)?,
             };
@@ -115,7 +115,7 @@ impl CredentialFiles {
                 return Ok(StoredCredentials { credentials, trouble: None });
             }
         }
-        Ok(StoredCredentials { credentials: None, trouble })
+        Ok(StoredCredentials { credentials: None, trouble: helper_error })
     }
 
     /// Merges the files' entries and the helpers' credentials for `registries` into one JSON file, for tools that do
@@ -129,49 +129,53 @@ impl CredentialFiles {
             self.paths.iter().filter_map(|path| read_auth_file(path).transpose()).collect::<Result<_, _>>()?;
         let is_elsewhere =
             |registry: &&String| files.iter().any(|file| file.credential_helper_for(registry, &[]).is_some());
-        let elsewhere: Vec<&String> = registries.iter().filter(is_elsewhere).collect();
-        if elsewhere.is_empty() {
+        let external: Vec<&String> = registries.iter().filter(is_elsewhere).collect();
+        if external.is_empty() {
             return Ok(None);
         }
-        let mut known = BTreeMap::new();
-        // The first file counts.
+        let mut merged = BTreeMap::new();
+        // Iterate in reverse, so that the first file wins.
         for (key, entry) in files.iter().rev().flat_map(AuthFile::non_empty_entries) {
             let Ok(credentials) = entry.decode_credentials(key) else { continue };
             if let Some(registry) = url_key_registry(key) {
-                known.entry(registry).or_insert_with(|| credentials.clone());
+                merged.entry(registry).or_insert_with(|| credentials.clone());
             }
-            known.insert(normalize_registry_key(key), credentials);
+            merged.insert(normalize_registry_key(key), credentials);
         }
-        for registry in &elsewhere {
+        for registry in &external {
             let found = self.find(registry, "")?;
-            if let Some(trouble) = found.trouble {
-                tracing::warn!(registry, trouble, "the credential helper failed: continuing without credentials");
+            if let Some(helper_error) = found.trouble {
+                tracing::warn!(
+                    registry,
+                    trouble = helper_error,
+                    "the credential helper failed: continuing without credentials"
+                );
             }
-            known.extend(found.credentials.map(|credentials| (registry.as_str(), credentials)));
+            merged.extend(found.credentials.map(|credentials| (registry.as_str(), credentials)));
         }
         let entry = |credentials: &Credentials| match &credentials.identity_token {
             Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
             None => json!({ "auth": credentials.to_basic_auth() }),
         };
-        let entries: BTreeMap<&str, _> = known.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
+        let entries: BTreeMap<&str, _> = merged.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
         Ok(Some(
-            json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &elsewhere) }).to_string(),
+            json!({ "auths": entries, "credHelpers": unqueried_credential_helpers(&files, &external) }).to_string(),
         ))
     }
 }
 
-/// The per-registry credential helpers that the files name, except those for the registries in `asked`.
-fn unqueried_credential_helpers<'a>(files: &'a [AuthFile], asked: &[&String]) -> BTreeMap<&'a str, &'a str> {
+/// The per-registry credential helpers that the files name, except those for the registries in `queried`.
+fn unqueried_credential_helpers<'a>(files: &'a [AuthFile], queried: &[&String]) -> BTreeMap<&'a str, &'a str> {
     let mut others: BTreeMap<&str, &str> = BTreeMap::new();
-    // The first file counts.
+    // Iterate in reverse, so that the first file wins.
     for file in files.iter().rev() {
-        for (known, _) in file.non_empty_entries() {
-            others.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(known));
+        for (entry_key, _) in file.non_empty_entries() {
+            others.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(entry_key));
         }
         others.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
     }
     others.retain(|key, name| {
-        !name.is_empty() && asked.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
+        !name.is_empty() && queried.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
     });
     others
 }
@@ -223,13 +227,13 @@ impl AuthFile {
         registry: &str,
         directories: &'a [PathBuf],
     ) -> Option<CredentialHelper<'a>> {
-        let own = self
+        let per_registry = self
             .helpers
             .iter()
             .flatten()
             .find(|(key, _)| normalize_registry_key(key) == registry)
             .map(|(_, name)| name);
-        let name = own.or(self.store.as_ref()).filter(|name| !name.is_empty())?;
+        let name = per_registry.or(self.store.as_ref()).filter(|name| !name.is_empty())?;
         Some(CredentialHelper { name, directories })
     }
 
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_found_under_all_their_names() {
+    fn auth_entries_match_by_url_host_or_repository_prefix() {
         // base64 of hub:x, host:x, team:x
         let text = r#"{"auths":{"https://index.docker.io/v1/":{"auth":"aHViOng="},"http://host:5000/v2/":{"auth":"aG9zdDp4"},
             "host:5000/team":{"auth":"dGVhbTp4"},"other":{}}}"#;
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_says_which_program_keeps_what() {
+    fn cred_helpers_override_creds_store_per_registry() {
         let text =
             r#"{"credsStore":"secretservice","credHelpers":{"gcr.io":"gcloud","plain.io":""},"auths":{"gcr.io":{}}}"#;
         let file: AuthFile = serde_json::from_str(text).unwrap();
@@ -317,15 +321,18 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_is_missing_is_named_where_nothing_else_is_known() {
+    fn missing_credential_helper_falls_back_to_file_or_is_reported() {
         let (_directory, files) = files(&[r#"{"credsStore":"none","auths":{"a.io":{"auth":"b2xkOng="}}}"#]);
         assert_eq!(files.find("a.io", "x").unwrap().credentials.unwrap().username, "old");
-        let trouble = files.find("b.io", "x").unwrap().trouble.unwrap();
-        assert!(trouble.starts_with("docker-credential-none cannot get credentials: it is not in PATH"), "{trouble}");
+        let helper_error = files.find("b.io", "x").unwrap().trouble.unwrap();
+        assert!(
+            helper_error.starts_with("docker-credential-none cannot get credentials: it is not in PATH"),
+            "{helper_error}"
+        );
     }
 
     #[test]
-    fn all_that_is_known_is_written_out_where_a_program_keeps_some() {
+    fn merged_auth_json_is_generated_only_if_registry_uses_a_helper() {
         let of_hub = r#"{"credHelpers":{"a.io":"none","b.io":"other"},"auths":{"https://index.docker.io/v1/":{"auth":"aHViOng="}}}"#;
         let (_directory, files) = files(&[of_hub, r#"{"auths":{"a.io":{"auth":"YTpi","identitytoken":"t"}}}"#]);
         let written = |registry: &str| files.to_auth_json(&BTreeSet::from([registry.to_owned()])).unwrap();
@@ -335,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_files_are_named() {
+    fn malformed_auth_files_are_errors_and_missing_ones_are_ignored() {
         let (_directory, broken) = files(&["{"]);
         assert!(matches!(broken.find("a", "b"), Err(AuthError::Malformed { .. })));
         let (_directory, entry) = files(&[r#"{"auths":{"a":{"auth":"!"}}}"#]);

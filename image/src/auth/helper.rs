@@ -45,10 +45,10 @@ struct Account {
 impl CredentialHelper<'_> {
     /// The helper's credentials for a server.
     pub(super) fn get_credentials(&self, server: &str) -> Result<Option<Credentials>, AuthError> {
-        let Some(answer) = self.run_action("get", server.as_bytes())? else { return Ok(None) };
+        let Some(output) = self.run_action("get", server.as_bytes())? else { return Ok(None) };
         // The parse error is dropped, since it may contain the secret.
         let malformed = |_| self.helper_error("get", io::Error::other("its output is not valid credentials JSON"));
-        let Account { username, secret, .. } = serde_json::from_str(&answer).map_err(malformed)?;
+        let Account { username, secret, .. } = serde_json::from_str(&output).map_err(malformed)?;
         Ok(Some(match username.as_str() {
             TOKEN_USER => Credentials { identity_token: Some(secret), ..Credentials::default() },
             _ => Credentials::basic(&username, &secret),
@@ -71,20 +71,20 @@ impl CredentialHelper<'_> {
     }
 
     /// Runs a helper action and returns its output; `None` if it has no credentials.
-    fn run_action(&self, verb: &'static str, question: &[u8]) -> Result<Option<String>, AuthError> {
-        let answered = self.find_executable().and_then(|program| run_helper(&program, verb, question));
-        let (status, answer) = answered.map_err(|error| self.helper_error(verb, error))?;
+    fn run_action(&self, verb: &'static str, input: &[u8]) -> Result<Option<String>, AuthError> {
+        let result = self.find_executable().and_then(|program| run_helper(&program, verb, input));
+        let (status, output) = result.map_err(|error| self.helper_error(verb, error))?;
         if status.success() {
-            return Ok(Some(answer));
+            return Ok(Some(output));
         }
-        match answer.trim() {
+        match output.trim() {
             NOT_FOUND_MESSAGE => Ok(None),
-            words => Err(self.helper_error(verb, io::Error::other(format!("{status}: {words}")))),
+            message => Err(self.helper_error(verb, io::Error::other(format!("{status}: {message}")))),
         }
     }
 
     fn find_executable(&self) -> io::Result<PathBuf> {
-        // Nothing that leads to another directory.
+        // Reject names that could traverse into another directory.
         if !is_object_name(self.name) {
             return Err(io::Error::other("invalid credential helper name"));
         }
@@ -109,19 +109,19 @@ impl CredentialHelper<'_> {
 }
 
 /// Runs a helper to completion and returns its output.
-fn run_helper(program: &Path, verb: &str, question: &[u8]) -> io::Result<(ExitStatus, String)> {
+fn run_helper(program: &Path, verb: &str, request: &[u8]) -> io::Result<(ExitStatus, String)> {
     let file = |name: &str| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
     let (mut input, mut output) = (file("question")?, file("answer")?);
-    input.write_all(question)?;
+    input.write_all(request)?;
     input.rewind()?;
     let mut child = Command::new(program).arg(verb).stdin(input).stdout(output.try_clone()?).spawn()?;
     let status = wait_or_kill(&mut child, HELPER_TIMEOUT)?;
     let status =
         status.ok_or_else(|| io::Error::other(format!("no answer after {} seconds", HELPER_TIMEOUT.as_secs())))?;
-    let mut answer = String::new();
+    let mut response = String::new();
     output.rewind()?;
-    output.take(OUTPUT_BYTES_MAX).read_to_string(&mut answer)?;
-    Ok((status, answer))
+    output.take(OUTPUT_BYTES_MAX).read_to_string(&mut response)?;
+    Ok((status, response))
 }
 
 #[cfg(test)]
@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps one account, in a file beside it.
+    /// A credential helper script that stores one account in a file next to itself.
     const PROGRAM: &str = r#"#!/bin/sh
 case $1 in
 store) exec cat >"$0.kept" ;;
@@ -144,9 +144,9 @@ echo credentials not found in native keychain
 exit 1
 "#;
 
-    // One test: while a program is written, no other thread may start one.
+    // A single test, because no other thread may spawn a process while a script is being written.
     #[test]
-    fn a_program_keeps_gives_and_forgets() {
+    fn credential_helper_stores_gets_and_erases_credentials() {
         let directory = tempfile::tempdir().unwrap();
         let directories = [directory.path().join("none"), directory.path().to_owned()];
         for (name, text) in
@@ -167,14 +167,14 @@ exit 1
         assert!(keeper.erase_credentials("r.example").unwrap());
         assert_eq!(keeper.get_credentials("r.example").unwrap(), None);
 
-        for (name, words) in [
+        for (name, expected) in [
             ("broken", "docker-credential-broken cannot get credentials: exit status: 3: no keyring"),
             ("odd", "docker-credential-odd cannot get credentials: its output is not valid credentials JSON"),
             ("missing", "docker-credential-missing cannot get credentials: it is not in PATH"),
             ("../kept", "docker-credential-../kept cannot get credentials: invalid credential helper name"),
         ] {
-            let said = chain_of(&helper(name).get_credentials("r.example").unwrap_err());
-            assert!(said.starts_with(words), "{said}");
+            let message = chain_of(&helper(name).get_credentials("r.example").unwrap_err());
+            assert!(message.starts_with(expected), "{message}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Registry login and logout: verifies credentials with a registry, and stores them in Docker's `config.json` or in the
 //! credential helper that it names.
 //!
-//! The file is shared with docker: what else is in it stays as it is.
+//! The file is shared with Docker, so its other contents are preserved.
 
 use std::fs;
 use std::io;
@@ -47,7 +47,7 @@ impl LoginOptions {
     }
 }
 
-/// What a login did.
+/// The result of a login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoginOutcome {
     /// The registry, as docker names it.
@@ -56,7 +56,7 @@ pub struct LoginOutcome {
     pub file: Option<PathBuf>,
 }
 
-/// What a logout did.
+/// The result of a logout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogoutOutcome {
     /// The registry, as docker names it.
@@ -89,8 +89,8 @@ pub async fn check_login(
 /// # Errors
 /// If the registry name is invalid, or a file cannot be read or parsed.
 pub fn stored_login(server: Option<&str>, files: &CredentialFiles) -> Result<Option<Credentials>, AuthError> {
-    let kept = files.find(&parse_registry_name(server)?, "")?.credentials;
-    Ok(kept.filter(|kept| !kept.username.is_empty() && !kept.password.is_empty()))
+    let stored = files.find(&parse_registry_name(server)?, "")?.credentials;
+    Ok(stored.filter(|stored| !stored.username.is_empty() && !stored.password.is_empty()))
 }
 
 /// Verifies a user name and password with a registry (default docker.io) and stores them.
@@ -121,7 +121,7 @@ fn store_credentials(
 ) -> Result<Option<PathBuf>, AuthError> {
     let config = files::read_auth_file(&path)?.unwrap_or_default();
     let helper = config.credential_helper_for(normalize_registry_key(server), directories);
-    // Docker leaves an empty entry where a program has them.
+    // Docker leaves an empty entry when a helper stores the credentials.
     let mut entry = Map::new();
     match &helper {
         Some(helper) => helper.store_credentials(server, &credentials.username, &credentials.password)?,
@@ -155,7 +155,7 @@ pub fn logout(server: Option<&str>, path: &Path, directories: &[PathBuf]) -> Res
             removed = has_entry;
             has_entry
         })?;
-        // Last: where it fails, what the file had is forgotten all the same.
+        // Call the helper last, so that the file's credentials are removed even if the helper fails.
         if let Some(helper) = config.credential_helper_for(&registry, directories) {
             removed |= helper.erase_credentials(&server)?;
         }
@@ -187,10 +187,10 @@ fn edit_auths_section<T>(config: &mut Map<String, Value>, change: impl FnOnce(&m
     result
 }
 
-/// Changes the file under a lock on its directory; `change` tells whether to write.
+/// Edits the file under a lock on its directory; `change` returns whether to write.
 fn edit_config_file(path: &Path, change: impl FnOnce(&mut Map<String, Value>) -> bool) -> Result<(), AuthError> {
     let writing = |source: io::Error| AuthError::Write { path: path.into(), source };
-    // A link is kept, and what it points to is replaced.
+    // Preserve a symlink and replace its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let directory = target.parent().unwrap_or(Path::new("/"));
     if !directory.is_dir() {
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_named_as_docker_names_them() {
+    fn login_server_names_are_normalized_like_docker() {
         assert_eq!(parse_registry_name(None).unwrap(), "docker.io");
         assert_eq!(parse_registry_name(Some("https://index.docker.io/v1/")).unwrap(), "docker.io");
         assert_eq!(parse_registry_name(Some("http://host:5000/")).unwrap(), "host:5000");
@@ -233,14 +233,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_logged_in_is_known_by_every_name_of_the_registry() {
+    fn stored_login_is_found_under_every_registry_alias() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
         // base64 of hub:x
         let entries = r#"{"https://index.docker.io/v1/":{"auth":"aHViOng="},"r.example":{"identitytoken":"t"}}"#;
         fs::write(&path, format!(r#"{{"auths":{entries}}}"#)).unwrap();
         let files = CredentialFiles::new(vec![path]);
-        let user = |server| stored_login(server, &files).unwrap().map(|kept| kept.username);
+        let user = |server| stored_login(server, &files).unwrap().map(|stored| stored.username);
         for server in [None, Some("docker.io"), Some("https://index.docker.io/v1/")] {
             assert_eq!(user(server).as_deref(), Some("hub"), "{server:?}");
         }
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn other_fields_links_and_the_mode_are_kept() {
+    fn docker_config_edit_preserves_fields_and_symlink_with_mode_0600() {
         let directory = tempfile::tempdir().unwrap();
         let real = directory.path().join("real.json");
         let link = directory.path().join("link.json");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_forgotten_even_if_the_program_fails() {
+    fn logout_removes_stored_password_even_if_helper_fails() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
         fs::write(&path, r#"{"credsStore":"none","auths":{"r.example":{"auth":"YTpi"}}}"#).unwrap();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_file_is_left_alone() {
+    fn malformed_docker_config_is_not_overwritten() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
         fs::write(&path, "{oops").unwrap();
@@ -293,7 +293,7 @@ mod tests {
         let path = directory.path().join("config.json");
         fs::write(&path, r#"{"auths":{"a.io":{},"https://a.io/x":{},"a.io/team":{},"a.io/other":{}}}"#).unwrap();
         assert!(logout(Some("a.io/team"), &path, &[]).unwrap().removed);
-        let left: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        assert_eq!(left, serde_json::json!({"auths": {"a.io/other": {}}}));
+        let remaining: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        assert_eq!(remaining, serde_json::json!({"auths": {"a.io/other": {}}}));
     }
 }

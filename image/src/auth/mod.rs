@@ -59,13 +59,13 @@ pub enum AuthError {
         /// The registry.
         registry: String,
     },
-    /// Credentials handed over in a request are malformed.
+    /// The credentials in a request are malformed.
     #[error("the registry credentials of the request are malformed")]
     MalformedHeader,
     /// A credential helper failed.
     #[error("{program} cannot {verb} credentials")]
     Helper {
-        /// The program.
+        /// The credential helper.
         program: String,
         /// The requested action.
         verb: &'static str,
@@ -179,7 +179,7 @@ impl Credentials {
         base64::engine::general_purpose::URL_SAFE.encode(json)
     }
 
-    /// Reads the value of `auth` in files.
+    /// Decodes the `auth` field of a credentials file.
     fn from_basic_auth(encoded: &str) -> Option<Credentials> {
         let bytes = base64_any_padding(&base64::alphabet::STANDARD).decode(encoded.trim()).ok()?;
         let text = String::from_utf8(bytes).ok()?;
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_header_survives_and_accepts_both_paddings() {
+    fn registry_auth_header_round_trips_with_or_without_padding() {
         let credentials = Credentials { identity_token: Some("i".into()), ..Credentials::basic("ü", "p:w") };
         let header = credentials.to_registry_auth_header();
         for header in [header.as_str(), header.trim_end_matches('=')] {
@@ -207,20 +207,20 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_not_shown() {
-        let shown = format!("{:?}", Credentials::basic("me", "secret"));
-        assert!(!shown.contains("secret"), "{shown}");
+    fn credentials_debug_output_hides_password() {
+        let debug = format!("{:?}", Credentials::basic("me", "secret"));
+        assert!(!debug.contains("secret"), "{debug}");
     }
 
     #[test]
-    fn passwords_may_contain_colons() {
+    fn registry_passwords_may_contain_colons() {
         let credentials = Credentials::basic("me", "a:b:c");
         assert_eq!(Credentials::from_basic_auth(&credentials.to_basic_auth()), Some(credentials));
         assert_eq!(Credentials::from_basic_auth("bm9jb2xvbg=="), None);
     }
 
     #[test]
-    fn the_header_is_read_as_docker_py_has_it_from_a_helper() {
+    fn registry_auth_header_accepts_capitalized_keys_from_docker_py() {
         let read = |json: &str| {
             let header = base64::engine::general_purpose::URL_SAFE.encode(json);
             Credentials::from_registry_auth_header(&header).unwrap().unwrap()

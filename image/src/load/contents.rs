@@ -72,10 +72,10 @@ pub(super) struct ArchiveReader<'a> {
     pub(super) work: &'a WorkDir,
     pub(super) progress: &'a dyn Progress,
     /// Content already in the store, protected from garbage collection.
-    pub(super) held: GcRoots,
+    pub(super) gc_roots: GcRoots,
     /// The layers of the store, by the blobs that they were unpacked from.
-    pub(super) known: BTreeMap<Digest, Digest>,
-    /// How many layers were staged: each has a directory of its own, whatever the archive calls it.
+    pub(super) layers_by_blob: BTreeMap<Digest, Digest>,
+    /// The number of staged layers. Each gets its own directory, regardless of its name in the archive.
     pub(super) staged: usize,
 }
 
@@ -121,15 +121,15 @@ impl ArchiveReader<'_> {
 
     /// Finds a stored layer by blob digest, which for an uncompressed layer equals its diff ID.
     fn find_stored_layer(&mut self, blob: Digest) -> Result<Option<Layer>, LoadError> {
-        let diff_id = self.known.get(&blob).copied().unwrap_or(blob);
-        // Held first, so that it is still there afterwards if it is now.
-        if !self.held.layers.contains(&diff_id) && self.store.has_layer(&diff_id)? {
-            self.held.layers.insert(diff_id);
-            self.store.protect_from_gc(self.work, &self.held)?;
+        let diff_id = self.layers_by_blob.get(&blob).copied().unwrap_or(blob);
+        // Protect the layer before checking it, so that garbage collection cannot remove it after the check.
+        if !self.gc_roots.layers.contains(&diff_id) && self.store.has_layer(&diff_id)? {
+            self.gc_roots.layers.insert(diff_id);
+            self.store.protect_from_gc(self.work, &self.gc_roots)?;
         }
-        // One whose own archive is lost is made whole by this one.
+        // A stored layer that has lost its archive is repaired by loading it again.
         let is_whole = self.store.has_layer(&diff_id)? && self.store.has_layer_archive(&diff_id);
-        let is_here = is_whole && self.held.layers.contains(&diff_id);
+        let is_here = is_whole && self.gc_roots.layers.contains(&diff_id);
         Ok(is_here.then_some(Layer { diff_id, blob, staged: None }))
     }
 
@@ -142,14 +142,14 @@ impl ArchiveReader<'_> {
         self.staged += 1;
         let number = self.staged;
         let [copy, directory] = ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{number}")));
-        let shown = claimed.unwrap_or_else(|| layer_id_for_progress(&file.name));
-        let tell = |current| self.progress.layer(&shown, LayerEvent::Loading { current, total: file.size });
-        let data = ProgressReader { data, read: 0, told: 0, tell };
+        let progress_id = claimed.unwrap_or_else(|| layer_id_for_progress(&file.name));
+        let report = |current| self.progress.layer(&progress_id, LayerEvent::Loading { current, total: file.size });
+        let data = ProgressReader { data, read: 0, reported: 0, report };
         let mut incoming =
             LayerStream::new(data, Some(&copy), claimed.as_ref(), Arc::default())?.with_eager_writeback();
         match stage(&mut incoming, &directory) {
             Ok(staged) => {
-                self.progress.layer(&shown, LayerEvent::Loading { current: file.size, total: file.size });
+                self.progress.layer(&progress_id, LayerEvent::Loading { current: file.size, total: file.size });
                 let StagedLayer { diff_id, blob, .. } = staged;
                 Ok(ArchiveEntry::Layer(Layer { diff_id, blob, staged: Some(Arc::new(staged)) }))
             }
@@ -172,7 +172,7 @@ impl ArchiveContents {
         self.files.contains_key(name)
     }
 
-    /// Counts what is kept in memory.
+    /// Counts `bytes` against the memory limit.
     fn account_for_memory(&mut self, bytes: usize) -> Result<(), LoadError> {
         self.documents_bytes += bytes;
         if self.documents_bytes <= DOCUMENTS_BYTES_MAX {
@@ -204,7 +204,7 @@ impl ArchiveContents {
         Ok(layer)
     }
 
-    /// Follows links: `docker save` wrote one for a layer that it had written already.
+    /// Follows links, which `docker save` wrote for duplicate layers.
     fn resolve_links(&self, name: &str) -> String {
         let mut name = name.trim_start_matches("./");
         for _ in 0..LINKS_MAX {
@@ -228,17 +228,17 @@ impl ArchiveContents {
 struct ProgressReader<R, F> {
     data: R,
     read: u64,
-    told: u64,
-    tell: F,
+    reported: u64,
+    report: F,
 }
 
 impl<R: Read, F: Fn(u64)> Read for ProgressReader<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.data.read(buffer)?;
         self.read += count as u64;
-        if self.read - self.told >= PROGRESS_BYTES {
-            self.told = self.read;
-            (self.tell)(self.read);
+        if self.read - self.reported >= PROGRESS_BYTES {
+            self.reported = self.read;
+            (self.report)(self.read);
         }
         Ok(count)
     }
@@ -249,10 +249,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_counts_as_often_as_it_is_asked_for() {
+    fn archive_document_counts_against_memory_limit_on_every_load() {
         let mut contents = ArchiveContents::default();
         contents.files.insert("config".to_owned(), ArchiveEntry::Document(vec![0; 1 << 20]));
-        let had = (0..1000).take_while(|_| contents.load_document("config").is_ok()).count();
-        assert_eq!(had << 20, DOCUMENTS_BYTES_MAX);
+        let loads = (0..1000).take_while(|_| contents.load_document("config").is_ok()).count();
+        assert_eq!(loads << 20, DOCUMENTS_BYTES_MAX);
     }
 }

@@ -1,4 +1,4 @@
-//! An OCI layout that is a directory, read as the archive that its files would make.
+//! Reads an OCI layout directory as if it were an archive of its files.
 
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read};
@@ -33,7 +33,7 @@ impl LayoutDirectory {
                 files.push((format!("{BLOBS}{algorithm}/{name}"), path.clone()));
             }
         }
-        // Whatever else is there, or is no file, is not read.
+        // Other entries, and anything that is not a regular file, are not read.
         files.retain(|(_, path)| path.is_file());
         Ok(LayoutDirectory { files: files.into_iter(), current: Box::new(io::empty()) })
     }

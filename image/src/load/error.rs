@@ -21,7 +21,7 @@ pub enum LoadError {
     /// The image store cannot be read or written.
     #[error(transparent)]
     Store(StoreError),
-    /// The archive itself, not a layer in it, was refused.
+    /// The archive itself, not a layer in it, was rejected.
     #[error("cannot read the archive")]
     Archive(#[source] UnpackError),
     /// The input is not an image archive.
@@ -33,7 +33,7 @@ pub enum LoadError {
     /// A JSON document in the archive is malformed.
     #[error("{name} is malformed")]
     Malformed {
-        /// Its name in the archive.
+        /// The file's name in the archive.
         name: String,
         /// The parse error.
         #[source]
@@ -42,7 +42,7 @@ pub enum LoadError {
     /// A file that an image needs is missing from the archive.
     #[error("the archive is incomplete: {name} is missing")]
     Missing {
-        /// Its name in the archive.
+        /// The file's name in the archive.
         name: String,
     },
     /// The archive only has images for other platforms.
@@ -70,27 +70,27 @@ pub enum LoadError {
     /// A configuration cannot be used.
     #[error(transparent)]
     Config(ConfigError),
-    /// A layer's archive was refused or could not be written.
+    /// A layer's archive was rejected or could not be written.
     #[error("layer {name}")]
     Layer {
-        /// Its digest or its name in the archive.
+        /// The layer's digest or its name in the archive.
         name: String,
-        /// What is wrong.
+        /// The unpack error.
         #[source]
         source: UnpackError,
     },
     /// A file does not match the digest in its name.
     #[error("{name} is damaged: its digest is {actual}")]
     WrongDigest {
-        /// Its name in the archive.
+        /// The file's name in the archive.
         name: String,
-        /// The digest that it has.
+        /// The actual digest.
         actual: Digest,
     },
     /// A layer's diff ID does not match the image config.
     #[error("layer {name} is not what the image's configuration says: expected diff id {expected}, got {actual}")]
     WrongDiffId {
-        /// Its digest or its name in the archive.
+        /// The layer's digest or its name in the archive.
         name: String,
         /// The diff ID in the config.
         expected: Digest,

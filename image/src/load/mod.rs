@@ -8,8 +8,8 @@
 //! Two formats are understood: OCI's layout (`index.json`), which is preferred as it has the manifests, and docker's
 //! (`manifest.json`). `docker save` has written both into one archive since version 25.
 //!
-//! Invariants: as of the pull. The images appear last, nothing unfinished is visible, and a layer that is here already
-//! is not unpacked again.
+//! The invariants are those of a pull: images become visible last, nothing unfinished is visible, and a layer that is already stored is not
+//! unpacked again.
 
 mod contents;
 mod directory;
@@ -50,7 +50,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub struct Loaded {
     /// The image.
     pub id: ImageId,
-    /// The names that it was given.
+    /// The names assigned to the image.
     pub names: Vec<Reference>,
     /// The names that were moved from another image, each with that image's ID.
     pub taken: Vec<(Reference, ImageId)>,
@@ -94,28 +94,34 @@ pub fn load(
 ) -> Result<Vec<Loaded>, LoadError> {
     store.remove_stale_work_dirs()?;
     let work = store.create_work_dir()?;
-    let known = store.layers_by_blob()?;
-    let mut reader = ArchiveReader { store, work: &work, progress, held: GcRoots::default(), known, staged: 0 };
+    let layers_by_blob = store.layers_by_blob()?;
+    let mut reader =
+        ArchiveReader { store, work: &work, progress, gc_roots: GcRoots::default(), layers_by_blob, staged: 0 };
     let (archive, _) = decompress(archive).map_err(LoadError::Archive)?;
     let contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, archive))?;
-    let held = reader.held;
+    let gc_roots = reader.gc_roots;
     let mut candidates = ImageFinder { contents, platform }.find_images()?;
-    if let Some(wanted) = names {
-        candidates.iter_mut().for_each(|image| image.names.retain(|name| wanted.contains(name)));
+    if let Some(filter) = names {
+        candidates.iter_mut().for_each(|image| image.names.retain(|name| filter.contains(name)));
     }
-    candidates.into_iter().map(|candidate| install_image(store, &work, &held, candidate)).collect()
+    candidates.into_iter().map(|candidate| install_image(store, &work, &gc_roots, candidate)).collect()
 }
 
 /// Moves an image's layers and blobs into the store, then tags the image.
-fn install_image(store: &ImageStore, work: &WorkDir, held: &GcRoots, image: ArchiveImage) -> Result<Loaded, LoadError> {
+fn install_image(
+    store: &ImageStore,
+    work: &WorkDir,
+    gc_roots: &GcRoots,
+    image: ArchiveImage,
+) -> Result<Loaded, LoadError> {
     let id = image.id;
     let manifests = image.manifests.iter().map(|(digest, _)| *digest);
     let blobs: BTreeSet<Digest> = image.layers.iter().map(|layer| layer.blob).chain(manifests).chain([id.0]).collect();
-    let mut held = held.clone();
-    held.images.insert(id);
-    held.blobs.extend(&blobs);
-    held.layers.extend(&image.document.diff_ids);
-    store.protect_from_gc(work, &held)?;
+    let mut gc_roots = gc_roots.clone();
+    gc_roots.images.insert(id);
+    gc_roots.blobs.extend(&blobs);
+    gc_roots.layers.extend(&image.document.diff_ids);
+    store.protect_from_gc(work, &gc_roots)?;
     for staged in image.layers.iter().filter_map(|layer| layer.staged.as_ref()) {
         staged.install_if_missing(store)?;
     }
@@ -123,14 +129,15 @@ fn install_image(store: &ImageStore, work: &WorkDir, held: &GcRoots, image: Arch
         store.put_blob_if_missing(work, digest, bytes, false)?;
     }
     store.put_blob_if_missing(work, &id.0, &image.config, true)?;
-    let mut taken = Vec::new();
+    let mut moved_names = Vec::new();
     for name in &image.names {
-        taken.extend(store.lookup_image_id(name)?.filter(|other| *other != id).map(|other| (name.clone(), other)));
+        moved_names
+            .extend(store.lookup_image_id(name)?.filter(|other| *other != id).map(|other| (name.clone(), other)));
     }
     let manifest = image.manifests.last().map(|(digest, _)| *digest);
     let record = ImageRecord { manifest, blobs, layers: image.document.diff_ids, ..ImageRecord::default() };
     store.commit_image(&id, record, &image.names)?;
-    Ok(Loaded { id, names: image.names, taken })
+    Ok(Loaded { id, names: image.names, taken: moved_names })
 }
 
 /// Finds the requested images in a parsed archive.
@@ -153,13 +160,13 @@ impl ImageFinder<'_> {
                          import')";
             return Err(LoadError::NoImage { reason });
         };
-        let Some(wanted) = self.platform else { return Ok(found) };
+        let Some(requested) = self.platform else { return Ok(found) };
         let offered: BTreeSet<String> = found.iter().map(|image| image.document.platform().to_string()).collect();
         let found: Vec<ArchiveImage> =
-            found.into_iter().filter(|image| wanted.can_run_image_for(&image.document.platform())).collect();
+            found.into_iter().filter(|image| requested.can_run_image_for(&image.document.platform())).collect();
         match found.is_empty() {
             false => Ok(found),
-            true => Err(no_platform_error(wanted, offered)),
+            true => Err(no_platform_error(requested, offered)),
         }
     }
 
@@ -169,14 +176,14 @@ impl ImageFinder<'_> {
         let Manifest::Index(entries) = index else {
             return Err(LoadError::NoImage { reason: "its index.json is not an image index" });
         };
-        let wanted = self.select_manifests(&entries);
-        if wanted.is_empty() {
+        let selected = self.select_manifests(&entries);
+        if selected.is_empty() {
             return Err(match entries.is_empty() {
                 true => LoadError::NoImage { reason: "its index.json lists no manifests" },
                 false => self.no_platform_error(entries.iter()),
             });
         }
-        wanted.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
+        selected.into_iter().map(|(digest, names)| self.resolve_manifest(digest, names)).collect()
     }
 
     /// Selects one manifest per name from the top-level index.
@@ -185,25 +192,25 @@ impl ImageFinder<'_> {
         for entry in entries {
             by_name.entry(image_name_from_annotations(entry)).or_default().push(entry);
         }
-        let mut wanted: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
+        let mut selected: BTreeMap<Digest, Vec<Reference>> = BTreeMap::new();
         for (name, rivals) in by_name {
             match name {
                 Some(name) => {
                     let chosen = self.choose_index_entry(&rivals).map(|position| rivals[position].digest);
-                    chosen.into_iter().for_each(|digest| wanted.entry(digest).or_default().push(name.clone()));
+                    chosen.into_iter().for_each(|digest| selected.entry(digest).or_default().push(name.clone()));
                 }
                 None => rivals.iter().filter(|entry| is_image_entry(entry)).for_each(|entry| {
-                    wanted.entry(entry.digest).or_default();
+                    selected.entry(entry.digest).or_default();
                 }),
             }
         }
-        wanted
+        selected
     }
 
     /// The best entry present in the archive. Falls back to any entry if none matches this host.
     fn choose_index_entry(&self, entries: &[&Descriptor]) -> Option<usize> {
-        let here = |entry: &&Descriptor| self.contents.has_file(&blob_name(&entry.digest));
-        let present: Vec<usize> = (0..entries.len()).filter(|position| here(&entries[*position])).collect();
+        let is_present = |entry: &&Descriptor| self.contents.has_file(&blob_name(&entry.digest));
+        let present: Vec<usize> = (0..entries.len()).filter(|position| is_present(&entries[*position])).collect();
         let offered = || present.iter().map(|position| entries[*position].platform.as_ref());
         let best = match self.platform {
             Some(platform) => platform.choose_best_match(offered()),
@@ -269,7 +276,7 @@ impl ImageFinder<'_> {
         layers: Vec<String>,
     ) -> Result<ArchiveImage, LoadError> {
         let bytes = self.contents.load_document(config)?;
-        // As the manifest calls it, so that an image has the id that it had where it was saved.
+        // Prefer the digest that the manifest uses, so that the image keeps the ID it had when it was saved.
         let id = ImageId(digest_from_name(config).unwrap_or_else(|| Digest::of(&bytes)));
         let document = ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
         if layers.len() != document.diff_ids.len() {
@@ -300,9 +307,9 @@ fn is_image_entry(entry: &Descriptor) -> bool {
     entry.platform.as_ref().is_none_or(|platform| platform.os != "unknown")
 }
 
-fn no_platform_error(wanted: &Platform, offered: BTreeSet<String>) -> LoadError {
+fn no_platform_error(requested: &Platform, offered: BTreeSet<String>) -> LoadError {
     let offered = offered.into_iter().collect::<Vec<_>>().join(", ");
-    LoadError::NoPlatform { platform: wanted.to_string(), offered }
+    LoadError::NoPlatform { platform: requested.to_string(), offered }
 }
 
 #[cfg(test)]
@@ -313,7 +320,7 @@ mod tests {
     use super::*;
     use crate::pull::NoProgress;
 
-    /// Files whose names no archive can have are left out.
+    /// Builds a tar archive, skipping files whose names are invalid in tar.
     fn archive<'a>(files: impl IntoIterator<Item = (&'a str, Vec<u8>)>) -> Vec<u8> {
         let mut archive = tar::Builder::new(Vec::new());
         for (name, content) in files {
@@ -326,9 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn hostile_documents_of_an_archive_are_loaded_or_refused() {
+    fn hostile_image_archive_documents_are_loaded_or_rejected() {
         let layer = archive([("file", b"x".to_vec())]);
-        let sound = json!({
+        let valid = json!({
             "manifest.json": [{"Config": "config.json", "RepoTags": ["app:1"], "Layers": ["layer.tar"]}],
             "config.json": {"config": {"Cmd": ["x"]}, "rootfs": {"type": "layers", "diff_ids": [Digest::of(&layer)]}},
         });
@@ -339,11 +346,11 @@ mod tests {
             let documents = documents.map(|(name, document)| (name.as_str(), document.to_string().into_bytes()));
             load(&store, archive(documents.chain([("layer.tar", layer.clone())])).as_slice(), None, None, &NoProgress)
         };
-        assert_eq!(load(&sound).unwrap().len(), 1);
-        skep_test_support::fuzz_json::each(&sound, |documents| {
+        assert_eq!(load(&valid).unwrap().len(), 1);
+        skep_test_support::fuzz_json::each(&valid, |documents| {
             let loaded = load(&documents).unwrap_or_default();
-            let known = store.list().unwrap();
-            assert!(loaded.iter().all(|image| known.iter().any(|known| known.id == image.id)), "{loaded:?}");
+            let stored = store.list().unwrap();
+            assert!(loaded.iter().all(|image| stored.iter().any(|stored| stored.id == image.id)), "{loaded:?}");
         });
     }
 }

@@ -1,7 +1,7 @@
 //! Reads `registries.d` (containers-registries.d(5)) to find which registries store sigstore signatures next to their
 //! images.
 //!
-//! Only `use-sigstore-attachments` counts. A `lookaside` holds signatures by GPG, which are not checked.
+//! Only `use-sigstore-attachments` is used. A `lookaside` holds GPG signatures, which are not verified.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,26 +34,26 @@ struct WireSection {
 impl AttachmentConfig {
     /// Reads the `registries.d` of each of these directories, where there is one.
     pub(crate) fn load(directories: &[PathBuf]) -> Result<AttachmentConfig, PolicyError> {
-        let said = directories.iter().map(|directory| read_registries_d(&directory.join("registries.d")));
-        Ok(AttachmentConfig { directories: said.collect::<Result<_, _>>()? })
+        let settings = directories.iter().map(|directory| read_registries_d(&directory.join("registries.d")));
+        Ok(AttachmentConfig { directories: settings.collect::<Result<_, _>>()? })
     }
 
     /// Whether sigstore attachments are enabled for an image, given its source location and tag or digest.
-    pub(crate) fn uses_sigstore_attachments(&self, place: &str, suffix: &str) -> bool {
-        let scopes = policy_scopes_for_image(place, suffix);
-        let said = self.directories.iter().find_map(|said| scopes.iter().find_map(|scope| said.get(scope)));
-        said.copied().unwrap_or(false)
+    pub(crate) fn uses_sigstore_attachments(&self, repository: &str, suffix: &str) -> bool {
+        let scopes = policy_scopes_for_image(repository, suffix);
+        let setting = self.directories.iter().find_map(|setting| scopes.iter().find_map(|scope| setting.get(scope)));
+        setting.copied().unwrap_or(false)
     }
 }
 
 fn read_registries_d(directory: &Path) -> Result<BTreeMap<String, bool>, PolicyError> {
-    let mut said = BTreeMap::new();
+    let mut by_scope = BTreeMap::new();
     for path in files_with_extension(directory, "yaml") {
         let text = fs::read_to_string(&path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
         let malformed = |error: yaml_serde::Error| PolicyError::Attachments { path, reason: error.to_string() };
         let file: WireFile = yaml_serde::from_str(&text).map_err(malformed)?;
         let sections = file.docker.into_iter().flatten().chain([(String::new(), file.default_docker)]);
-        said.extend(sections.filter_map(|(scope, section)| Some((scope, section?.use_sigstore_attachments?))));
+        by_scope.extend(sections.filter_map(|(scope, section)| Some((scope, section?.use_sigstore_attachments?))));
     }
-    Ok(said)
+    Ok(by_scope)
 }

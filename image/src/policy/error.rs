@@ -38,9 +38,9 @@ pub enum PolicyError {
     /// A key cannot be used.
     #[error("the public key in {path} cannot be used: {reason}")]
     Key {
-        /// Its file, or the policy if that holds it.
+        /// The key's file, or the policy file for an inline key.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the key is invalid.
         reason: String,
     },
     /// The policy rejects the image unconditionally.
@@ -48,7 +48,7 @@ pub enum PolicyError {
     Rejected {
         /// The image reference as the user wrote it.
         reference: String,
-        /// The policy.
+        /// The policy file.
         path: PathBuf,
         /// The section of the policy that applies.
         place: String,
@@ -62,7 +62,7 @@ pub enum PolicyError {
     NotSupported {
         /// The image reference as the user wrote it.
         reference: String,
-        /// The policy.
+        /// The policy file.
         path: PathBuf,
         /// The section of the policy that applies.
         place: String,
@@ -85,11 +85,11 @@ pub enum PolicyError {
     Unsigned {
         /// The image reference as the user wrote it.
         reference: String,
-        /// The policy.
+        /// The policy file.
         path: PathBuf,
         /// The section of the policy that applies.
         place: String,
-        /// What is wrong with the signatures that it has.
+        /// Why the image's signatures were rejected.
         reason: String,
     },
 }

@@ -37,14 +37,16 @@ impl SignedIdentity {
         let Ok(reference) = signed.parse::<Reference>() else { return false };
         // A signature of only a repository covers no tag, not even `latest`.
         let is_whole = Reference::repository(signed).is_none();
-        let is = |expected: &Reference| is_whole && *expected == reference;
+        let matches_exactly = |expected: &Reference| is_whole && *expected == reference;
         let is_in = |expected: &Reference| expected.name() == reference.name();
-        let fits = |expected: &Reference| if expected.digest().is_some() { is_in(expected) } else { is(expected) };
+        let fits = |expected: &Reference| {
+            if expected.digest().is_some() { is_in(expected) } else { matches_exactly(expected) }
+        };
         match self {
-            SignedIdentity::MatchExact {} => is(image),
+            SignedIdentity::MatchExact {} => matches_exactly(image),
             SignedIdentity::MatchRepoDigestOrExact {} => fits(image),
             SignedIdentity::MatchRepository {} => is_in(image),
-            SignedIdentity::ExactReference { docker_reference } => is(docker_reference),
+            SignedIdentity::ExactReference { docker_reference } => matches_exactly(docker_reference),
             SignedIdentity::ExactRepository { docker_repository } => is_in(docker_repository),
             SignedIdentity::RemapIdentity { prefix, signed_prefix } => {
                 remap_prefix(image, prefix, signed_prefix).is_some_and(|expected| fits(&expected))
@@ -74,9 +76,9 @@ fn deserialize_full_reference<'de, D: Deserializer<'de>>(deserializer: D) -> Res
 /// Deserializes a fully qualified registry, namespace or repository.
 fn deserialize_name_prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let below = format!("{text}/a/b");
-    match below.parse::<Reference>() {
-        Ok(reference) if reference.name() == below => Ok(text),
+    let sample_name = format!("{text}/a/b");
+    match sample_name.parse::<Reference>() {
+        Ok(reference) if reference.name() == sample_name => Ok(text),
         _ => Err(D::Error::custom(format!("{text:?} is not a prefix of a full name such as docker.io/library"))),
     }
 }
@@ -104,15 +106,15 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_known_by_the_name_that_it_was_signed_as() {
+    fn signed_identity_rules_match_image_name_against_signed_name() {
         let digest = format!("a.io/x/app@{}", Digest::of(b""));
         let exact = json!({"type": "matchExact"});
         check(exact.clone(), "a.io/x/app:1", &["a.io/x/app:1"], &["a.io/x/app", "a.io/x/app:2", "b.io/x/app:1", "?"]);
         check(exact.clone(), "a.io/x/app", &["a.io/x/app:latest"], &["a.io/x/app"]);
         check(exact, &digest, &[&digest], &["a.io/x/app:1"]);
-        let usual = json!({"type": "matchRepoDigestOrExact"});
-        check(usual.clone(), "nginx:1", &["docker.io/library/nginx:1", "nginx:1"], &["nginx:2", "nginx"]);
-        check(usual, &digest, &["a.io/x/app:1", "a.io/x/app"], &["a.io/x/other:1"]);
+        let default_rule = json!({"type": "matchRepoDigestOrExact"});
+        check(default_rule.clone(), "nginx:1", &["docker.io/library/nginx:1", "nginx:1"], &["nginx:2", "nginx"]);
+        check(default_rule, &digest, &["a.io/x/app:1", "a.io/x/app"], &["a.io/x/other:1"]);
         check(json!({"type": "matchRepository"}), "a.io/x/app:1", &["a.io/x/app", "a.io/x/app:2"], &["a.io/x/ap"]);
         let reference = json!({"type": "exactReference", "dockerReference": "b.io/app:3"});
         check(reference, "a.io/x/app:1", &["b.io/app:3"], &["a.io/x/app:1", "b.io/app"]);
@@ -121,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mirrors_name_is_led_back_to_that_of_the_vendor() {
+    fn remap_identity_maps_mirror_prefix_to_signed_prefix() {
         let remap = json!({"type": "remapIdentity", "prefix": "m.io:5000/vendor", "signedPrefix": "vendor.io"});
         check(remap.clone(), "m.io:5000/vendor/a/app:1", &["vendor.io/a/app:1"], &["m.io:5000/vendor/a/app:1"]);
         check(remap.clone(), "m.io:5000/vendors/app:1", &["m.io:5000/vendors/app:1"], &["vendor.io/app:1"]);
@@ -129,9 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nothing_is_refused() {
+    fn invalid_signed_identity_is_rejected() {
         let prefix = |prefix: &str| json!({"type": "remapIdentity", "prefix": prefix, "signedPrefix": "a.io"});
-        for (odd, words) in [
+        for (invalid, expected) in [
             (json!({"type": "matchAll"}), "unknown variant"),
             (json!({"type": "matchExact", "more": 1}), "unknown field"),
             (json!({"type": "exactReference", "dockerReference": "a.io/app"}), "neither a tag nor a digest"),
@@ -140,8 +142,8 @@ mod tests {
             (prefix("busybox"), "not a prefix"),
             (prefix("a.io/app:1"), "not a prefix"),
         ] {
-            let error = serde_json::from_value::<SignedIdentity>(odd.clone()).unwrap_err().to_string();
-            assert!(error.contains(words), "{odd}: {error}");
+            let error = serde_json::from_value::<SignedIdentity>(invalid.clone()).unwrap_err().to_string();
+            assert!(error.contains(expected), "{invalid}: {error}");
         }
     }
 }

@@ -14,34 +14,35 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 pub(super) struct PublicKey(Vec<UnparsedPublicKey<Vec<u8>>>);
 
 impl PublicKey {
-    /// The first public key of a text; the error says what is wrong with it.
+    /// Parses the first public key in `pem`; the error describes the problem.
     pub(super) fn from_pem(pem: &[u8]) -> Result<PublicKey, &'static str> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(pem).map_err(|_| "it is not in PEM, as PUBLIC KEY")?;
         let (_, info) = SubjectPublicKeyInfo::from_der(&der).map_err(|_| "it is malformed")?;
-        let by = |algorithm: &'static dyn VerificationAlgorithm| {
+        let key_for = |algorithm: &'static dyn VerificationAlgorithm| {
             UnparsedPublicKey::new(algorithm, info.subject_public_key.data.to_vec())
         };
         let kind = &info.algorithm.algorithm;
         if *kind == OID_SIG_ED25519 {
-            return Ok(PublicKey(vec![by(&signature::ED25519)]));
+            return Ok(PublicKey(vec![key_for(&signature::ED25519)]));
         }
         if *kind == OID_PKCS1_RSAENCRYPTION {
-            return Ok(PublicKey(vec![by(&signature::RSA_PKCS1_2048_8192_SHA256)]));
+            return Ok(PublicKey(vec![key_for(&signature::RSA_PKCS1_2048_8192_SHA256)]));
         }
         let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
         match curve.filter(|_| *kind == OID_KEY_TYPE_EC_PUBLIC_KEY) {
-            Some(curve) if curve == OID_EC_P256 => Ok(PublicKey(vec![by(&signature::ECDSA_P256_SHA256_ASN1)])),
-            // SHA-256 was cosign's only hash for long, whatever the key.
-            Some(curve) if curve == OID_NIST_EC_P384 => {
-                Ok(PublicKey(vec![by(&signature::ECDSA_P384_SHA256_ASN1), by(&signature::ECDSA_P384_SHA384_ASN1)]))
-            }
+            Some(curve) if curve == OID_EC_P256 => Ok(PublicKey(vec![key_for(&signature::ECDSA_P256_SHA256_ASN1)])),
+            // For a long time cosign used SHA-256 with every key type.
+            Some(curve) if curve == OID_NIST_EC_P384 => Ok(PublicKey(vec![
+                key_for(&signature::ECDSA_P384_SHA256_ASN1),
+                key_for(&signature::ECDSA_P384_SHA384_ASN1),
+            ])),
             _ => Err("unsupported key type: expected ECDSA on P-256 or P-384, Ed25519 or RSA"),
         }
     }
 
     /// Whether a message's signature verifies with this key.
     pub(super) fn verifies_signature(&self, message: &[u8], signature: &[u8]) -> bool {
-        self.0.iter().any(|way| way.verify(message, signature).is_ok())
+        self.0.iter().any(|verifier| verifier.verify(message, signature).is_ok())
     }
 }
 
@@ -54,7 +55,7 @@ mod tests {
 
     use super::*;
 
-    /// Made by `openssl dgst -sha256 -sign`, as ring neither makes keys of RSA nor signs so with P-384.
+    /// Generated with `openssl dgst -sha256 -sign`, because ring can neither generate RSA keys nor sign with P-384 and SHA-256.
     const OPENSSL: [(&str, &str); 2] = [
         (
             "MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEA0Z5JjSMIQFWAi7011w+W\n\
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_every_kind_are_known_again() {
+    fn signatures_verify_with_every_supported_public_key_type() {
         for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
             let pair = KeyPair::generate_for(algorithm).unwrap();
             check(&pair.public_key_pem(), &pair.sign(b"signed").unwrap());
@@ -98,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_refused() {
+    fn invalid_public_key_pem_is_rejected() {
         let pair = KeyPair::generate().unwrap();
         let cut = "-----BEGIN PUBLIC KEY-----\nMHYw\n-----END PUBLIC KEY-----\n".to_owned();
-        for (text, words) in [("x".to_owned(), "PEM"), (pair.serialize_pem(), "PEM"), (cut, "malformed")] {
-            assert!(PublicKey::from_pem(text.as_bytes()).unwrap_err().contains(words), "{text}");
+        for (text, expected) in [("x".to_owned(), "PEM"), (pair.serialize_pem(), "PEM"), (cut, "malformed")] {
+            assert!(PublicKey::from_pem(text.as_bytes()).unwrap_err().contains(expected), "{text}");
         }
     }
 }

@@ -95,12 +95,12 @@ fn reference_for_policy_lookup(reference: &Reference) -> Reference {
 /// namespaces, registry, parent domains, and finally the empty default scope.
 fn policy_scopes_for_image(name: &str, suffix: &str) -> Vec<String> {
     let mut scopes = vec![format!("{name}{suffix}"), name.to_owned()];
-    let mut place = name;
-    while let Some((above, _)) = place.rsplit_once('/') {
-        scopes.push(above.to_owned());
-        place = above;
+    let mut scope = name;
+    while let Some((parent, _)) = scope.rsplit_once('/') {
+        scopes.push(parent.to_owned());
+        scope = parent;
     }
-    let mut host = place.split(':').next().unwrap_or_default();
+    let mut host = scope.split(':').next().unwrap_or_default();
     while let Some((_, domain)) = host.split_once('.') {
         scopes.push(format!("*.{domain}"));
         host = domain;

@@ -70,9 +70,9 @@ struct WireSigned {
 }
 
 impl Policy {
-    /// What signatures an image has to have, if any.
+    /// The signatures that an image must have, if any.
     pub(super) fn required_signatures(&self, path: &Path, image: Reference) -> Result<Option<Demands>, PolicyError> {
-        let (place, requirements) = self.requirements_for_image(&image);
+        let (section, requirements) = self.requirements_for_image(&image);
         let mut signers = Vec::new();
         for requirement in requirements {
             let demand = match requirement {
@@ -81,7 +81,7 @@ impl Policy {
                     return Err(PolicyError::Rejected {
                         reference: image.familiar_reference(),
                         path: path.into(),
-                        place,
+                        place: section,
                     });
                 }
                 Requirement::SignedBy(_) => "signedBy, a signature by GPG".to_owned(),
@@ -95,9 +95,9 @@ impl Policy {
                 },
             };
             let (reference, path) = (image.familiar_reference(), path.into());
-            return Err(PolicyError::NotSupported { reference, path, place, demand });
+            return Err(PolicyError::NotSupported { reference, path, place: section, demand });
         }
-        Ok((!signers.is_empty()).then(|| Demands { image, path: path.into(), place, signers }))
+        Ok((!signers.is_empty()).then(|| Demands { image, path: path.into(), section, signers }))
     }
 
     /// The requirements that apply to an image, and their location in the file.
@@ -149,7 +149,7 @@ impl TryFrom<WireSigned> for SigstoreRequirement {
             wire.fulcio.is_some(),
             wire.pki.is_some(),
         ];
-        if sources.into_iter().filter(|is_there| *is_there).count() != 1 {
+        if sources.into_iter().filter(|is_set| *is_set).count() != 1 {
             return Err("sigstoreSigned must have exactly one of keyPath, keyPaths, keyData, keyDatas, fulcio and pki"
                 .to_owned());
         }

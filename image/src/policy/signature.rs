@@ -31,9 +31,9 @@ pub(crate) struct Signature {
 #[derive(Debug)]
 pub(crate) struct Demands {
     pub(super) image: Reference,
-    /// The policy, and the part of it that demands them.
+    /// The policy file, and its section that requires the signatures.
     pub(super) path: PathBuf,
-    pub(super) place: String,
+    pub(super) section: String,
     pub(super) signers: Vec<Signer>,
 }
 
@@ -98,8 +98,9 @@ impl Demands {
             if !is_signed {
                 let reasons: Vec<String> = reasons.into_iter().collect();
                 let reason = if reasons.is_empty() { "it has no signature".to_owned() } else { reasons.join(", ") };
-                let (reference, path, place) = (self.image.familiar_reference(), self.path.clone(), self.place.clone());
-                return Err(PolicyError::Unsigned { reference, path, place, reason });
+                let (reference, path, section) =
+                    (self.image.familiar_reference(), self.path.clone(), self.section.clone());
+                return Err(PolicyError::Unsigned { reference, path, place: section, reason });
             }
         }
         Ok(())
@@ -118,13 +119,17 @@ impl Signer {
         if !digests.iter().any(|digest| signed.digests.contains(&digest.to_string())) {
             return Err(format!("its signature is for another manifest, {}", signed.digests.join(", ")));
         }
-        let usual = SignedIdentity::MatchRepoDigestOrExact {};
+        let default_identity = SignedIdentity::MatchRepoDigestOrExact {};
         match (&self.identity, signed.name) {
             (None, None) => Ok(()),
             (Some(_), None) => Err("its signature names no image, as signedIdentity demands: sign with cosign's \
                                     --new-bundle-format=false, or leave signedIdentity out"
                 .to_owned()),
-            (identity, Some(name)) if identity.as_ref().unwrap_or(&usual).accepts_signed_name(image, &name) => Ok(()),
+            (identity, Some(name))
+                if identity.as_ref().unwrap_or(&default_identity).accepts_signed_name(image, &name) =>
+            {
+                Ok(())
+            }
             (_, Some(name)) => Err(format!("it is signed as {name}, which signedIdentity does not accept")),
         }
     }
@@ -137,8 +142,8 @@ impl SignedClaims {
         if let Some(stated) = bundle::statement_digests(payload) {
             return Ok(SignedClaims { digests: stated?, name: None });
         }
-        if let Some(own) = digests.iter().find(|digest| digest.digest_with_same_algorithm(payload) == **digest) {
-            return Ok(SignedClaims { digests: vec![own.to_string()], name: None });
+        if let Some(matching) = digests.iter().find(|digest| digest.digest_with_same_algorithm(payload) == **digest) {
+            return Ok(SignedClaims { digests: vec![matching.to_string()], name: None });
         }
         let payload = serde_json::from_slice::<Payload>(payload);
         let Critical { kind, image, identity } =

@@ -15,7 +15,7 @@ use skep_common::ErrorKind;
 use super::*;
 use crate::digest::Digest;
 
-/// What the policy of this text says of an image.
+/// Evaluates the policy text for an image.
 fn demands(policy: &str, image: &str) -> Result<Option<Demands>, PolicyError> {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("policy.json"), policy).unwrap();
@@ -47,7 +47,7 @@ fn sign(key: &KeyPair, payload: &Value) -> Signature {
 }
 
 #[test]
-fn an_image_is_in_all_scopes_from_itself_to_its_domains() {
+fn policy_scopes_range_from_full_reference_to_wildcard_domains() {
     let image: Reference = "a.b.io:5000/team/app:1".parse().unwrap();
     assert_eq!(
         policy_scopes_for_image(&image.name(), &image.tag_and_digest_suffix()),
@@ -61,7 +61,7 @@ fn an_image_is_in_all_scopes_from_itself_to_its_domains() {
 }
 
 #[test]
-fn the_narrowest_scope_counts_and_no_other() {
+fn signature_policy_applies_only_most_specific_scope() {
     let accept = json!([{"type": "insecureAcceptAnything"}]);
     let reject = json!([{"type": "reject"}]);
     let pinned = format!("a.io/team/app@{}", Digest::of(b""));
@@ -73,7 +73,7 @@ fn the_narrowest_scope_counts_and_no_other() {
         },
         "docker-daemon": {"": accept},
     }});
-    for (image, place) in [
+    for (image, section) in [
         ("a.io/app", None),
         ("a.io/team/other", Some("transports.docker.\"a.io/team\"")),
         ("a.io/teams/other", None),
@@ -88,11 +88,11 @@ fn the_narrowest_scope_counts_and_no_other() {
         ("nginx", None),
         ("busybox", Some("default")),
     ] {
-        match (demands(&policy.to_string(), image), place) {
+        match (demands(&policy.to_string(), image), section) {
             (Ok(None), None) => {}
-            (Err(error @ PolicyError::Rejected { .. }), Some(place)) => {
+            (Err(error @ PolicyError::Rejected { .. }), Some(section)) => {
                 assert_eq!(error.kind(), ErrorKind::Forbidden);
-                assert!(error.to_string().contains(&format!("(in {place})")), "{image}: {error}");
+                assert!(error.to_string().contains(&format!("(in {section})")), "{image}: {error}");
             }
             (other, _) => panic!("{image}: {other:?}"),
         }
@@ -102,8 +102,8 @@ fn the_narrowest_scope_counts_and_no_other() {
 }
 
 #[test]
-fn what_is_not_understood_accepts_nothing_and_is_named_with_its_place() {
-    for (text, words) in [
+fn malformed_signature_policy_is_rejected_with_line_number() {
+    for (text, expected) in [
         ("{", "EOF"),
         ("{}", "missing field `default`"),
         (r#"{"default": []}"#, "a list of requirements is empty"),
@@ -121,27 +121,27 @@ fn what_is_not_understood_accepts_nothing_and_is_named_with_its_place() {
             matches!(error, PolicyError::Malformed { .. }) && error.to_string().contains("/policy.json"),
             "{error}"
         );
-        assert!(cause.contains(words) && cause.contains(" at line "), "{text}: {cause}");
+        assert!(cause.contains(expected) && cause.contains(" at line "), "{text}: {cause}");
     }
     let missing = PolicyFiles { policy: Some("/nonexistent/policy.json".into()), directories: Vec::new() };
     assert!(matches!(missing.required_signatures(&"a".parse().unwrap()), Err(PolicyError::Read { .. })));
 }
 
 #[test]
-fn hostile_policies_demand_something_or_are_refused() {
+fn hostile_signature_policy_does_not_panic() {
     let mut signed = signed_by(&[&KeyPair::generate().unwrap()]);
     signed["signedIdentity"] = json!({"type": "remapIdentity", "prefix": "a.io/team", "signedPrefix": "b.io"});
     let accept = json!([{"type": "insecureAcceptAnything"}]);
-    let sound = json!({
+    let valid = json!({
         "default": [{"type": "reject"}],
         "transports": {"docker": {"a.io/team": [signed], "*.io": accept}, "docker-daemon": {"": accept}},
     });
-    assert!(demands(&sound.to_string(), "a.io/team/app").unwrap().is_some());
-    skep_test_support::fuzz_json::each(&sound, |policy| _ = demands(&policy.to_string(), "a.io/team/app"));
+    assert!(demands(&valid.to_string(), "a.io/team/app").unwrap().is_some());
+    skep_test_support::fuzz_json::each(&valid, |policy| _ = demands(&policy.to_string(), "a.io/team/app"));
 }
 
 #[test]
-fn what_cannot_be_checked_is_refused_by_its_name_where_it_counts() {
+fn unsupported_policy_requirement_is_rejected_only_where_it_applies() {
     let gpg = json!({"type": "signedBy", "keyType": "GPGKeys", "keyPaths": ["/a"]});
     let fulcio = json!({"type": "sigstoreSigned", "fulcio": {"caPath": "/a"}, "rekorPublicKeyPath": "/b"});
     let rekor = json!({"type": "sigstoreSigned", "keyPath": "/a", "rekorPublicKeyData": "YQ=="});
@@ -151,18 +151,18 @@ fn what_cannot_be_checked_is_refused_by_its_name_where_it_counts() {
         assert!(error.to_string().contains(&format!("demands {name}")), "{error}");
         assert!(error.to_string().contains("with sigstoreSigned and a public key (keyPath)"), "{error}");
     }
-    let elsewhere =
+    let other_scope =
         json!({"default": [{"type": "insecureAcceptAnything"}], "transports": {"docker": {"b.io": [gpg, fulcio]}}});
-    assert!(demands(&elsewhere.to_string(), "a.io/app").unwrap().is_none());
+    assert!(demands(&other_scope.to_string(), "a.io/app").unwrap().is_none());
 }
 
 #[test]
-fn only_a_signature_by_the_right_key_for_this_image_counts() {
+fn signature_must_match_trusted_key_and_image() {
     let [key, second, other] = [(); 3].map(|()| KeyPair::generate().unwrap());
     let (digest, index) = (Digest::of(b"manifest"), Digest::of(b"index"));
-    let demands = demands_of(signed_by(&[&second, &key]), "a.io/app:1").unwrap().unwrap();
+    let requirements = demands_of(signed_by(&[&second, &key]), "a.io/app:1").unwrap().unwrap();
     let check = |signatures: &[Signature]| {
-        demands.check_image_signed(&[index, digest], signatures).map_err(|error| error.to_string())
+        requirements.check_image_signed(&[index, digest], signatures).map_err(|error| error.to_string())
     };
     let good = payload(&digest, "a.io/app:1");
     check(&[sign(&key, &good)]).unwrap();
@@ -172,9 +172,9 @@ fn only_a_signature_by_the_right_key_for_this_image_counts() {
     altered.payload = good.to_string().into_bytes().into();
     let mut kind = good.clone();
     kind["critical"]["type"] = "atomic container signature".into();
-    let mut more = good.clone();
-    more["critical"]["until"] = "yesterday".into();
-    for (signature, words) in [
+    let mut with_unknown_field = good.clone();
+    with_unknown_field["critical"]["until"] = "yesterday".into();
+    for (signature, expected) in [
         (None, "it has no signature"),
         (Some(sign(&other, &good)), "signed with another key"),
         (Some(altered), "signed with another key"),
@@ -182,18 +182,18 @@ fn only_a_signature_by_the_right_key_for_this_image_counts() {
         (Some(sign(&key, &payload(&Digest::of(b"x"), "a.io/app:1"))), "its signature is for another manifest, sha256:"),
         (Some(sign(&key, &payload(&digest, "a.io/app"))), "it is signed as a.io/app, which"),
         (Some(sign(&key, &kind)), "its signature has the unsupported type \"atomic"),
-        (Some(sign(&key, &more)), "unknown field `until`"),
+        (Some(sign(&key, &with_unknown_field)), "unknown field `until`"),
     ] {
         let error = check(&Vec::from_iter(signature)).unwrap_err();
         assert!(
-            error.starts_with("a.io/app:1 is not signed as the signature policy ") && error.contains(words),
+            error.starts_with("a.io/app:1 is not signed as the signature policy ") && error.contains(expected),
             "{error}"
         );
     }
 }
 
 #[test]
-fn a_bundle_counts_where_no_name_is_demanded() {
+fn sigstore_bundle_is_accepted_unless_signed_identity_is_required() {
     const SIGN: &str = "https://sigstore.dev/cosign/sign/v1";
     let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
     let (manifest, digest) = (b"manifest", Digest::of(b"manifest"));
@@ -218,8 +218,8 @@ fn a_bundle_counts_where_no_name_is_demanded() {
     };
     let check = |requirement: Value, bundle: &Value| {
         let signature = Signature::from_bundle(bundle.to_string().as_bytes(), &Arc::from(manifest.as_slice()));
-        let demands = demands_of(requirement, "a.io/app:1").unwrap().unwrap();
-        demands.check_image_signed(&[digest], &Vec::from_iter(signature)).map_err(|error| error.to_string())
+        let requirements = demands_of(requirement, "a.io/app:1").unwrap().unwrap();
+        requirements.check_image_signed(&[digest], &Vec::from_iter(signature)).map_err(|error| error.to_string())
     };
     let good = enveloped(&key, &digest, SIGN);
     check(signed_by(&[&key]), &good).unwrap();
@@ -231,7 +231,7 @@ fn a_bundle_counts_where_no_name_is_demanded() {
     altered["dsseEnvelope"]["payload"] = good["dsseEnvelope"]["payload"].clone();
     let mut retyped = good.clone();
     retyped["dsseEnvelope"]["payloadType"] = "text/plain".into();
-    for (bundle, words) in [
+    for (bundle, expected) in [
         (enveloped(&other, &digest, SIGN), "signed with another key"),
         (plain(&other, manifest), "signed with another key"),
         (plain(&key, b"x"), "signed with another key"),
@@ -243,27 +243,27 @@ fn a_bundle_counts_where_no_name_is_demanded() {
         (json!({}), "it has no signature"),
     ] {
         let error = check(signed_by(&[&key]), &bundle).unwrap_err();
-        assert!(error.contains(words), "{bundle}: {error}");
+        assert!(error.contains(expected), "{bundle}: {error}");
     }
-    let mut named = signed_by(&[&key]);
-    named["signedIdentity"] = json!({"type": "matchRepository"});
-    let error = check(named, &good).unwrap_err();
+    let mut with_identity = signed_by(&[&key]);
+    with_identity["signedIdentity"] = json!({"type": "matchRepository"});
+    let error = check(with_identity, &good).unwrap_err();
     assert!(error.contains("names no image") && error.contains("--new-bundle-format=false"), "{error}");
     skep_test_support::fuzz_json::each(&good, |bundle| _ = check(signed_by(&[&key]), &bundle));
 }
 
 #[test]
-fn all_that_is_demanded_has_to_be_there() {
+fn every_signature_requirement_must_be_satisfied() {
     let [one, two] = [(); 2].map(|()| KeyPair::generate().unwrap());
     let policy = json!({"default": [signed_by(&[&one]), signed_by(&[&two])]}).to_string();
-    let (demands, digest) = (demands(&policy, "a.io/app").unwrap().unwrap(), Digest::of(b""));
-    let by = |key: &KeyPair| sign(key, &payload(&digest, "a.io/app:latest"));
-    demands.check_image_signed(&[digest], &[by(&one), by(&two)]).unwrap();
-    assert!(demands.check_image_signed(&[digest], &[by(&two), by(&two)]).is_err());
+    let (requirements, digest) = (demands(&policy, "a.io/app").unwrap().unwrap(), Digest::of(b""));
+    let signature_by = |key: &KeyPair| sign(key, &payload(&digest, "a.io/app:latest"));
+    requirements.check_image_signed(&[digest], &[signature_by(&one), signature_by(&two)]).unwrap();
+    assert!(requirements.check_image_signed(&[digest], &[signature_by(&two), signature_by(&two)]).is_err());
 }
 
 #[test]
-fn keys_are_read_from_files_and_those_that_are_none_are_named() {
+fn policy_key_path_is_loaded_and_errors_name_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("cosign.pub");
     let demand = || demands_of(json!({"type": "sigstoreSigned", "keyPath": path}), "a.io/app");
@@ -281,33 +281,33 @@ fn keys_are_read_from_files_and_those_that_are_none_are_named() {
 }
 
 #[test]
-fn signatures_are_looked_for_where_registries_d_says_so() {
+fn registries_d_enables_sigstore_attachments_per_scope() {
     let write = |directory: &Path, name: &str, text: &str| {
         fs::create_dir_all(directory.join("registries.d")).unwrap();
         fs::write(directory.join("registries.d").join(name), text).unwrap();
     };
     let [user, system] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let directories = ["/nonexistent".into(), user.path().to_owned(), system.path().to_owned()];
-    let are_beside = |place: &str| AttachmentConfig::load(&directories).unwrap().uses_sigstore_attachments(place, ":1");
-    assert!(!are_beside("a.io/app"));
+    let uses_attachments =
+        |repository: &str| AttachmentConfig::load(&directories).unwrap().uses_sigstore_attachments(repository, ":1");
+    assert!(!uses_attachments("a.io/app"));
     write(system.path(), "default.yaml", "# Nothing.\ndefault-docker:\n  lookaside-staging: file:///var/lib\n");
     write(system.path(), "a.yaml", "docker:\n  a.io:\n    use-sigstore-attachments: true\n  b.io:\n");
     write(system.path(), "ignored.txt", "{");
-    assert!(are_beside("a.io/app") && !are_beside("b.io/app"));
+    assert!(uses_attachments("a.io/app") && !uses_attachments("b.io/app"));
     write(user.path(), "a.yaml", "docker:\n  a.io/app:1:\n    use-sigstore-attachments: false\n");
-    assert!(!are_beside("a.io/app") && are_beside("a.io/other"));
+    assert!(!uses_attachments("a.io/app") && uses_attachments("a.io/other"));
     write(user.path(), "a.yaml", "default-docker:\n  use-sigstore-attachments: true\n");
-    assert!(are_beside("b.io/app"));
+    assert!(uses_attachments("b.io/app"));
     write(user.path(), "b.yaml", "docker: [");
     let error = AttachmentConfig::load(&directories).unwrap_err().to_string();
     assert!(error.contains("registries.d/b.yaml is malformed"), "{error}");
 }
 
 #[test]
-fn the_users_own_policy_comes_before_the_machines() {
+fn user_signature_policy_takes_precedence_over_system_policy() {
     let files = |variables: &[(&str, &str)]| {
-        let value =
-            |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| OsString::from(value));
+        let value = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value));
         PolicyFiles::for_environment(&Environment::new(value, 0))
     };
     let system = SYSTEM_DIRECTORIES.map(PathBuf::from).to_vec();

@@ -26,7 +26,7 @@ pub enum PullError {
     /// The credentials cannot be read.
     #[error(transparent)]
     Credentials(AuthError),
-    /// The signature policy does not allow it.
+    /// The signature policy rejects the image.
     #[error(transparent)]
     Policy(PolicyError),
     /// A registry request failed.
@@ -41,7 +41,7 @@ pub enum PullError {
     /// The image store cannot be read or written.
     #[error(transparent)]
     Store(StoreError),
-    /// The image is not made for this platform.
+    /// The image is not available for this platform.
     #[error("no matching manifest for {platform} in the manifest list entries of {reference} (it has {offered})")]
     NoPlatform {
         /// The image reference as the user wrote it.
@@ -51,7 +51,7 @@ pub enum PullError {
         /// The available platforms.
         offered: String,
     },
-    /// An index leads to an index, too often.
+    /// Image indexes are nested too deeply.
     #[error("{reference} has image indexes that are nested too deeply")]
     NestedTooDeep {
         /// The image reference as the user wrote it.
@@ -67,12 +67,12 @@ pub enum PullError {
         /// Layers in the configuration.
         diff_ids: usize,
     },
-    /// A layer's archive was refused or could not be written.
+    /// A layer's archive was rejected or could not be written.
     #[error("layer {digest}")]
     Layer {
         /// The compressed blob.
         digest: Digest,
-        /// What is wrong.
+        /// The unpack error.
         #[source]
         source: UnpackError,
     },
@@ -134,7 +134,7 @@ impl PullError {
         matches!(self, PullError::Manifest(ManifestError::Unsupported { .. }))
     }
 
-    /// Whether the registry says that there is no such image.
+    /// Whether the registry reported that the image does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, PullError::Registry(RegistryError::ManifestUnknown { .. } | RegistryError::NameUnknown { .. }))
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_cannot_be_used_is_told_from_a_machine_that_cannot_take_it() {
+    fn pull_error_kind_distinguishes_bad_image_from_host_failure() {
         let digest = Digest::of(b"");
         let malformed = || serde_json::from_str::<u8>("").unwrap_err();
         let text = String::new;
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_are_none_are_the_writers_fault() {
+    fn reference_platform_and_digest_parse_errors_are_bad_argument() {
         let reference = "UPPER".parse::<crate::Reference>().unwrap_err();
         let platform = "linux".parse::<crate::Platform>().unwrap_err();
         let digest = "sha1:00".parse::<Digest>().unwrap_err();

@@ -26,7 +26,7 @@ use crate::store::{ImageStore, StoreError, WorkDir};
 const QUEUED_CHUNKS_MAX: usize = 16;
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
-/// A layer to get.
+/// A layer to pull.
 pub(super) struct LayerTask<'a> {
     pub(super) store: &'a ImageStore,
     pub(super) work: Arc<WorkDir>,
@@ -74,7 +74,7 @@ impl LayerTask<'_> {
 
     /// Waits for the layer's lock; `None` if another pull has completed the layer.
     async fn wait_for_layer_lock(&self) -> Result<Option<FileLock>, PullError> {
-        let mut told = false;
+        let mut reported = false;
         loop {
             let lock = self.store.try_lock_layer(&self.diff_id)?;
             if self.store.has_layer(&self.diff_id)? {
@@ -83,7 +83,7 @@ impl LayerTask<'_> {
             if lock.is_some() {
                 return Ok(lock);
             }
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut reported, true) {
                 self.report_progress(LayerEvent::Waiting);
             }
             sleep(LOCK_POLL).await;
@@ -118,8 +118,8 @@ impl LayerTask<'_> {
         let total = self.blob.size;
         self.report_progress(LayerEvent::Downloading { current: 0, total });
         let download = async {
-            let shown = |current| self.report_progress(LayerEvent::Downloading { current, total });
-            let host = neighbour.stream_blob(self.blob, sender, shown).await.map_err(PullError::Registry)?;
+            let on_progress = |current| self.report_progress(LayerEvent::Downloading { current, total });
+            let host = neighbour.stream_blob(self.blob, sender, on_progress).await.map_err(PullError::Registry)?;
             self.report_progress(LayerEvent::DownloadComplete);
             Ok(host)
         };
@@ -142,11 +142,11 @@ impl LayerTask<'_> {
         let total = self.blob.size;
         self.report_progress(LayerEvent::Downloading { current: 0, total });
         let download = async {
-            let shown = |event| match event {
+            let on_event = |event| match event {
                 BlobEvent::Received(current) => self.report_progress(LayerEvent::Downloading { current, total }),
                 BlobEvent::Retrying(wait) => self.report_progress(LayerEvent::Retrying { seconds: wait.as_secs() }),
             };
-            let sent = self.sources.repository.stream_blob(self.blob, sender, shown).await;
+            let sent = self.sources.repository.stream_blob(self.blob, sender, on_event).await;
             let host = sent.map_err(PullError::Registry)?;
             self.report_progress(LayerEvent::Verifying);
             self.report_progress(LayerEvent::DownloadComplete);

@@ -6,12 +6,11 @@
 //! ```
 //!
 //! Invariants:
-//! - The image appears in the store last, so that no half image is ever visible.
-//! - Of what the signature policy does not allow, no layer is fetched and nothing is named, also if all of it is here.
-//! - What is verified and on disk is not fetched again, also after `kill -9`.
-//! - Two pulls of one layer, in whatever processes, fetch it once: the second waits, and takes over if
-//!   the first is given up.
-//! - Manifests and configuration are here before the layers, so that a pull that is under way can already hand on what it has.
+//! - The image is added to the store last, so that a partial image is never visible.
+//! - If the signature policy rejects an image, no layer is fetched and no name is assigned, even if the image is already stored.
+//! - Verified content on disk is not fetched again, even after `kill -9`.
+//! - Concurrent pulls of a layer, in any processes, fetch it once: the second waits, and takes over if the first is cancelled.
+//! - Manifests and configuration are stored before the layers, so that a pull in progress can already serve peers.
 
 mod error;
 mod layer;
@@ -48,14 +47,14 @@ use crate::registry::{Repository, Target};
 use crate::store::{GcRoots, ImageRecord, ImageStore, StoreError, WorkDir};
 use layer::LayerTask;
 
-/// What a pull did.
+/// The result of a pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
     /// The image.
     pub id: ImageId,
     /// The digest of the manifest or index that the reference stands for.
     pub digest: Digest,
-    /// Whether the image was here already, under this name.
+    /// Whether the image was already stored under this name.
     pub up_to_date: bool,
 }
 
@@ -68,7 +67,7 @@ pub struct Resolved {
     pub media_type: String,
     /// Its size, in bytes.
     pub size: u64,
-    /// The platforms it can run on; empty if it does not say.
+    /// The image's platforms; empty if it specifies none.
     pub platforms: Vec<Platform>,
 }
 
@@ -94,7 +93,7 @@ impl Sources {
 
 /// An image's manifests and config.
 struct ImageMetadata {
-    /// The manifest or index that was asked for, down to the image's manifest, with their bytes.
+    /// The chain from the requested manifest or index to the image's manifest, with their bytes.
     manifests: Vec<(Digest, Vec<u8>)>,
     image: ImageManifest,
     config: Vec<u8>,
@@ -118,30 +117,30 @@ pub async fn pull(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pulled, PullError> {
-    let demands = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
+    let requirements = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
     let repository = options.repository_client(reference).await?;
     let sources = Sources::new(PeerSources::from_options(options), repository);
     let on_disk = store.clone();
     run_blocking_or_unwind(move || on_disk.remove_stale_work_dirs()).await?;
     let mut outline = fetch_image_metadata(store, &sources, reference, options).await?;
     sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
-    if let Some(demands) = &demands {
-        verify::verify_signatures(demands, &outline.manifests, reference, options).await?;
+    if let Some(requirements) = &requirements {
+        verify::verify_signatures(requirements, &outline.manifests, reference, options).await?;
     }
     let digest = outline.manifests.first().map_or(outline.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(outline.image.config.digest);
     let (names, on_disk) = (names_to_assign(reference, digest), store.clone());
     if outline.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &outline)? {
-        // Nothing is written, so nothing has to be held.
+        // Nothing is written, so nothing needs protection from garbage collection.
         outline.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
         if !sources.served_by_peers() {
             run_blocking_or_unwind(move || on_disk.make_image_durable(&id)).await?;
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
-    let (held, record) = (outline.gc_roots(), outline.to_image_record());
+    let (protected, record) = (outline.gc_roots(), outline.to_image_record());
     let work = run_blocking_or_unwind(move || {
-        on_disk.create_work_dir().and_then(|work| on_disk.protect_from_gc(&work, &held).map(|()| work))
+        on_disk.create_work_dir().and_then(|work| on_disk.protect_from_gc(&work, &protected).map(|()| work))
     })
     .await?;
     let work = Arc::new(work);
@@ -261,15 +260,15 @@ async fn fetch_config(
     sources: &Sources,
     blob: &Descriptor,
 ) -> Result<(Vec<u8>, ConfigDocument), PullError> {
-    let here = match store {
+    let local = match store {
         Some(store) => read_local_blob(store, &blob.digest, CONFIG_BYTES_MAX)?,
         None => None,
     };
-    let near = match here {
+    let local_or_peer = match local {
         Some(bytes) => Some(bytes),
         None => sources.neighbours.fetch_document(&blob.digest, CONFIG_BYTES_MAX).await,
     };
-    let bytes = match near {
+    let bytes = match local_or_peer {
         Some(bytes) => bytes,
         None => {
             let fetched = sources.repository.fetch_small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;
@@ -288,7 +287,7 @@ async fn fetch_image_metadata(
     options: &PullOptions,
 ) -> Result<ImageMetadata, PullError> {
     let mut next = None;
-    // What was pulled before is asked for by HEAD: most of the time it has not changed.
+    // Check a previously pulled tag with HEAD first: it has usually not changed.
     if reference.digest().is_none() && store.lookup_image_id(reference)?.is_some() {
         next =
             sources.repository.head_manifest_digest(manifest_target(reference)).await.map_err(PullError::Registry)?;
@@ -296,8 +295,8 @@ async fn fetch_image_metadata(
     let mut manifests: Vec<(Digest, Vec<u8>)> = Vec::new();
     let mut listed_for = None;
     for _ in 0..INDEX_DEPTH_MAX {
-        let wanted = next.as_ref().map_or_else(|| manifest_target(reference), Target::Digest);
-        let (digest, bytes) = fetch_manifest(store, sources, wanted).await?;
+        let target = next.as_ref().map_or_else(|| manifest_target(reference), Target::Digest);
+        let (digest, bytes) = fetch_manifest(store, sources, target).await?;
         let parsed = Manifest::parse(&digest, &bytes).map_err(PullError::Manifest)?;
         manifests.push((digest, bytes));
         match parsed {
@@ -337,7 +336,7 @@ fn choose_platform_entry<'a>(
     if let Some(entry) = chosen.and_then(|position| entries.get(position)) {
         return Ok(entry);
     }
-    // So it is with lists of signatures.
+    // For example, an index of signatures.
     if entries.iter().all(|entry| entry.platform.is_none()) {
         return Err(not_an_image_error(index, "none of its entries has a platform".to_owned()));
     }
@@ -422,7 +421,7 @@ impl ImageMetadata {
         all.filter(move |(_, (_, diff_id))| seen.insert(**diff_id)).map(|(number, (blob, id))| (number, blob, id))
     }
 
-    /// Whether the store has its manifests and its configuration.
+    /// Whether the store has the image's manifests and configuration.
     fn is_stored_in(&self, store: &ImageStore) -> bool {
         let manifests = self.manifests.iter().map(|(digest, bytes)| (digest, bytes));
         let mut documents = manifests.chain([(&self.image.config.digest, &self.config)]);

@@ -38,7 +38,7 @@ pub struct PullOptions {
 }
 
 impl Default for PullOptions {
-    /// No configuration files, this machine's platform.
+    /// No configuration files, and this host's platform.
     fn default() -> PullOptions {
         PullOptions {
             platform: Platform::host(),
@@ -91,9 +91,9 @@ impl PullOptions {
                 continue;
             }
             let is_named = endpoint.registry == reference.domain();
-            let given = self.credentials.as_ref().or(self.registry_credentials.as_ref().filter(|_| is_named));
-            let credentials = match given.filter(|_| !endpoint.is_mirror) {
-                Some(given) => Some(given.clone()),
+            let explicit = self.credentials.as_ref().or(self.registry_credentials.as_ref().filter(|_| is_named));
+            let credentials = match explicit.filter(|_| !endpoint.is_mirror) {
+                Some(explicit) => Some(explicit.clone()),
                 None => {
                     let stored = self.stored_credentials_for_endpoint(endpoint).await?;
                     hint = stored.trouble.filter(|_| !endpoint.is_mirror);
@@ -103,7 +103,7 @@ impl PullOptions {
             found.push((endpoint.clone(), credentials));
         }
         let credentials = |endpoint: &Endpoint| {
-            found.iter().find(|(known, _)| known == endpoint).and_then(|(_, credentials)| credentials.clone())
+            found.iter().find(|(candidate, _)| candidate == endpoint).and_then(|(_, credentials)| credentials.clone())
         };
         Repository::new(reference, endpoints, credentials, hint, &self.settings).map_err(PullError::Registry)
     }
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn credentials_that_a_program_does_not_give_are_not_taken_for_none() {
+    async fn credential_helper_failure_is_an_error_not_anonymous_access() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config.json");
         std::fs::write(&path, r#"{"credHelpers":{"r.example":"none"}}"#).unwrap();

@@ -41,16 +41,16 @@ pub(super) struct PeerSources(Vec<PeerSource>);
 #[derive(Debug)]
 pub(super) struct PeerSource {
     neighbour: Arc<dyn Neighbour>,
-    given_up: AtomicBool,
+    failed: AtomicBool,
 }
 
 impl PeerSources {
     pub(super) fn from_options(options: &PullOptions) -> PeerSources {
-        let asked = |neighbour: &Arc<dyn Neighbour>| PeerSource {
+        let to_source = |neighbour: &Arc<dyn Neighbour>| PeerSource {
             neighbour: Arc::clone(neighbour),
-            given_up: AtomicBool::new(false),
+            failed: AtomicBool::new(false),
         };
-        PeerSources(options.neighbours.iter().map(asked).collect())
+        PeerSources(options.neighbours.iter().map(to_source).collect())
     }
 
     /// All peers, best first.
@@ -60,13 +60,13 @@ impl PeerSources {
 
     /// Fetches and verifies a manifest or config; `None` if it must come from the registry.
     pub(super) async fn fetch_document(&self, digest: &Digest, bytes_max: u64) -> Option<Vec<u8>> {
-        for asked in &self.0 {
-            if asked.has_failed() {
+        for peer in &self.0 {
+            if peer.has_failed() {
                 continue;
             }
-            match with_transfer_timeout(bytes_max, asked.read_verified_document(digest, bytes_max)).await {
+            match with_transfer_timeout(bytes_max, peer.read_verified_document(digest, bytes_max)).await {
                 Ok(bytes) => return Some(bytes),
-                Err(error) => asked.mark_failed(&error),
+                Err(error) => peer.mark_failed(&error),
             }
         }
         None
@@ -76,27 +76,32 @@ impl PeerSources {
 impl PeerSource {
     /// Whether the peer has already failed during this pull.
     pub(super) fn has_failed(&self) -> bool {
-        self.given_up.load(Ordering::Relaxed)
+        self.failed.load(Ordering::Relaxed)
     }
 
     /// Excludes the peer from the rest of this pull.
     pub(super) fn mark_failed(&self, error: &RegistryError) {
         tracing::debug!(neighbour = ?self.neighbour, %error, "the peer failed and is not used again in this pull");
-        self.given_up.store(true, Ordering::Relaxed);
+        self.failed.store(true, Ordering::Relaxed);
     }
 
     async fn read_verified_document(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, RegistryError> {
-        let what = "document";
+        let document_kind = "document";
         let (mut pieces, mut bytes) = (self.neighbour.blob(digest), Vec::new());
         while let Some(piece) = pieces.next().await {
             bytes.extend_from_slice(&piece.map_err(transfer_error)?);
             if bytes.len() as u64 > bytes_max {
-                return Err(RegistryError::TooLarge { host: PEER_LABEL.into(), what, bytes_max });
+                return Err(RegistryError::TooLarge { host: PEER_LABEL.into(), what: document_kind, bytes_max });
             }
         }
         match digest.digest_with_same_algorithm(&bytes) {
             actual if actual == *digest => Ok(bytes),
-            actual => Err(RegistryError::WrongDigest { host: PEER_LABEL.into(), what, expected: *digest, actual }),
+            actual => Err(RegistryError::WrongDigest {
+                host: PEER_LABEL.into(),
+                what: document_kind,
+                expected: *digest,
+                actual,
+            }),
         }
     }
 
@@ -156,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// Says every second that it gets on.
+    /// A peer that reports progress every second, but never delivers.
     #[derive(Debug)]
     struct Promising;
 
@@ -168,14 +173,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_only_promises_is_given_up() {
+    async fn image_peer_that_sends_only_keepalives_times_out() {
         let options = PullOptions { neighbours: vec![Arc::new(Promising)], ..PullOptions::default() };
         let (neighbours, digest) = (PeerSources::from_options(&options), Digest::of(b"blob"));
         let (sender, _receiver) = mpsc::channel(1);
         let blob = Descriptor::for_local_blob("", digest, 4);
-        let asked = neighbours.all().first().unwrap();
-        assert!(matches!(asked.stream_blob(&blob, sender, |_| ()).await, Err(RegistryError::Broken { .. })));
+        let peer = neighbours.all().first().unwrap();
+        assert!(matches!(peer.stream_blob(&blob, sender, |_| ()).await, Err(RegistryError::Broken { .. })));
         assert_eq!(neighbours.fetch_document(&digest, 4).await, None);
-        assert!(asked.has_failed());
+        assert!(peer.has_failed());
     }
 }

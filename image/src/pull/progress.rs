@@ -11,7 +11,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
 
 /// Receives layer progress events. Called often and from several threads, so it must be fast.
 pub trait Progress: Send + Sync {
-    /// Something happened to a layer; layers are named by the digest of their compressed blob.
+    /// Reports a layer event; layers are identified by the digest of their compressed blob.
     fn layer(&self, digest: &Digest, event: LayerEvent);
 
     /// A line that is not about a layer, such as that a mirror could not be used.
@@ -25,7 +25,7 @@ pub enum LayerEvent {
     Pulling,
     /// The layer is waiting for other downloads, in this pull or another process.
     Waiting,
-    /// It is being fetched.
+    /// The layer is being downloaded.
     Downloading {
         /// Bytes downloaded so far.
         current: u64,
@@ -39,9 +39,9 @@ pub enum LayerEvent {
     },
     /// The layer's digest is being verified.
     Verifying,
-    /// It was fetched.
+    /// The layer has been downloaded.
     DownloadComplete,
-    /// It is being unpacked.
+    /// The layer is being unpacked.
     Extracting {
         /// How much of the compressed blob is unpacked.
         current: u64,
@@ -50,7 +50,7 @@ pub enum LayerEvent {
     },
     /// The layer is being loaded from an image archive.
     Loading {
-        /// How much of it was read.
+        /// Bytes read so far.
         current: u64,
         /// Total bytes.
         total: u64,
@@ -59,16 +59,16 @@ pub enum LayerEvent {
     PullComplete,
     /// The layer was already stored locally.
     AlreadyExists,
-    /// It is part of the image that is pushed.
+    /// The layer is part of the image being pushed.
     Preparing,
-    /// It is being sent.
+    /// The layer is being uploaded.
     Pushing {
         /// Bytes uploaded so far.
         current: u64,
         /// Total bytes.
         total: u64,
     },
-    /// It was sent.
+    /// The layer has been uploaded.
     Pushed,
     /// The registry already has the layer.
     LayerExists,
@@ -93,20 +93,24 @@ impl LayerEvent {
     }
 }
 
-/// Awaits `work`, and meanwhile calls `tell` periodically when the counter `come` has changed.
-pub(crate) async fn with_progress<T>(work: impl Future<Output = T>, come: &AtomicU64, tell: impl Fn(u64)) -> T {
+/// Awaits `work`, and meanwhile calls `report` periodically when the counter `transferred` has changed.
+pub(crate) async fn with_progress<T>(
+    work: impl Future<Output = T>,
+    transferred: &AtomicU64,
+    report: impl Fn(u64),
+) -> T {
     tokio::pin!(work);
     let mut ticks = interval(PROGRESS_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut shown = 0;
+    let mut reported = 0;
     loop {
-        // Both arms are cancel-safe: the work is kept, and the other one is a ticker.
+        // Both arms are cancel-safe: `work` is pinned outside the loop, and the other arm is a ticker.
         tokio::select! {
             result = &mut work => return result,
             _ = ticks.tick() => {
-                let current = come.load(Ordering::Relaxed);
-                if current != std::mem::replace(&mut shown, current) {
-                    tell(current);
+                let current = transferred.load(Ordering::Relaxed);
+                if current != std::mem::replace(&mut reported, current) {
+                    report(current);
                 }
             }
         }

@@ -22,7 +22,7 @@ const PAYLOAD_BYTES_MAX: u64 = 64 << 10;
 /// Limit of bundles examined, since an image may have many referrers.
 const BUNDLES_MAX: usize = 50;
 
-/// What an index or an artifact lists.
+/// The entries of an index or an artifact.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ArtifactListing {
@@ -39,22 +39,22 @@ struct Entry {
     size: u64,
 }
 
-/// Fetches the signatures of an image's manifests and has them checked.
+/// Fetches and verifies the signatures of an image's manifests.
 pub(super) async fn verify_signatures(
-    demands: &Demands,
+    requirements: &Demands,
     manifests: &[(Digest, Vec<u8>)],
     reference: &Reference,
     options: &PullOptions,
 ) -> Result<(), PullError> {
     let attachments = AttachmentConfig::load(&options.policy.directories).map_err(PullError::Policy)?;
     let mut endpoints = options.registries.endpoints(reference).map_err(PullError::Registries)?;
-    let place = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
-    // The real one, after its mirrors.
-    let last = endpoints.last().map(place).unwrap_or_default();
-    let suffix = demands.image().tag_and_digest_suffix();
-    endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&place(endpoint), &suffix));
+    let location = |endpoint: &Endpoint| format!("{}/{}", endpoint.registry, endpoint.repository);
+    // The upstream registry comes last, after its mirrors.
+    let last = endpoints.last().map(location).unwrap_or_default();
+    let suffix = requirements.image().tag_and_digest_suffix();
+    endpoints.retain(|endpoint| attachments.uses_sigstore_attachments(&location(endpoint), &suffix));
     if endpoints.is_empty() {
-        let reference = demands.image().familiar_reference();
+        let reference = requirements.image().familiar_reference();
         return Err(PullError::Policy(PolicyError::NotLookedFor { reference, place: last }));
     }
     let repository = options.repository_client_at(reference, endpoints).await?;
@@ -63,13 +63,13 @@ pub(super) async fn verify_signatures(
         signatures.extend(fetch_tag_signatures(&repository, digest).await?);
     }
     let digests: Vec<Digest> = manifests.iter().map(|(digest, _)| *digest).collect();
-    if demands.check_image_signed(&digests, &signatures).is_ok() {
+    if requirements.check_image_signed(&digests, &signatures).is_ok() {
         return Ok(());
     }
     for (digest, manifest) in manifests {
         signatures.extend(fetch_bundle_signatures(&repository, digest, manifest).await?);
     }
-    demands.check_image_signed(&digests, &signatures).map_err(PullError::Policy)
+    requirements.check_image_signed(&digests, &signatures).map_err(PullError::Policy)
 }
 
 /// Fetches the signatures under the tag derived from a manifest's digest.
@@ -93,7 +93,7 @@ async fn fetch_tag_signatures(repository: &Repository, digest: &Digest) -> Resul
     Ok(signatures)
 }
 
-/// The signatures in the bundles that refer to a manifest, as cosign 3 makes them.
+/// The signatures in the bundles that refer to a manifest, as created by cosign 3.
 async fn fetch_bundle_signatures(
     repository: &Repository,
     digest: &Digest,
@@ -108,13 +108,13 @@ async fn fetch_bundle_signatures(
         referring = fetch_artifact_listing(repository, Target::Tag(&tag)).await?.manifests;
     }
     let mut signatures = Vec::new();
-    // It may be large, and signed by many.
+    // Share the manifest: it may be large and have many signatures.
     let manifest: Arc<[u8]> = manifest.into();
     for entry in referring.into_iter().filter(is_bundle).take(BUNDLES_MAX) {
         let bundle = fetch_artifact_listing(repository, Target::Digest(&entry.digest)).await?.layers.into_iter().next();
         // A larger bundle is an attestation rather than a plain signature, and other media types are not bundles.
-        let is_meant = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
-        let Some(bundle) = bundle.filter(is_meant) else { continue };
+        let is_usable = |layer: &Entry| layer.media_type == BUNDLE_MEDIA_TYPE && layer.size <= PAYLOAD_BYTES_MAX;
+        let Some(bundle) = bundle.filter(is_usable) else { continue };
         let blob = Descriptor::for_local_blob(&bundle.media_type, bundle.digest, bundle.size);
         let bytes =
             repository.fetch_small_blob(&blob, "signature", PAYLOAD_BYTES_MAX).await.map_err(PullError::Registry)?;

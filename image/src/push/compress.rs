@@ -24,7 +24,7 @@ pub(super) fn compress_for_push(store: &ImageStore, id: &ImageId) -> Result<Expo
     let work = store.create_work_dir()?;
     for layer in &image.layers {
         let blob = store.layer_blob_digest(&layer.diff_id);
-        // A plain archive goes by the name of its layer.
+        // An uncompressed archive's digest equals its layer's diff ID.
         if blob == Some(layer.diff_id) {
             compress_layer(store, &work, &layer.diff_id)?;
         }

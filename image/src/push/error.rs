@@ -21,13 +21,13 @@ pub enum PushError {
     /// The image cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// There is no image of that repository here.
+    /// No local image belongs to that repository.
     #[error("An image does not exist locally with the tag: {name}")]
     NoImage {
         /// The name as the user wrote it.
         name: String,
     },
-    /// There is no image of that tag here.
+    /// No local image has that tag.
     #[error("tag does not exist: {name}")]
     NoTag {
         /// The name as the user wrote it.

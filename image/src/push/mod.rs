@@ -30,7 +30,7 @@ use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 /// Maximum number of repositories to try for a cross-repository mount of one blob.
 const SOURCES_MAX: usize = 2;
 
-/// What a push did.
+/// The result of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pushed {
     /// The image.
@@ -53,7 +53,7 @@ struct Push<'a> {
 struct BlobUpload {
     blob: Descriptor,
     /// The digest shown in progress output, since a layer's blob digest can differ between locations.
-    shown: Option<Digest>,
+    display_digest: Option<Digest>,
     sources: Vec<String>,
 }
 
@@ -72,24 +72,28 @@ pub async fn push(
         let store = store.clone();
         run_blocking_or_unwind(move || compress::compress_for_push(&store, &id)).await?
     };
-    let mut parcels = plan_uploads(store, reference, options, &id, &image)?;
-    let sources: Vec<String> = parcels.iter().flat_map(|parcel| parcel.sources.clone()).collect();
+    let mut uploads = plan_uploads(store, reference, options, &id, &image)?;
+    let sources: Vec<String> = uploads.iter().flat_map(|upload| upload.sources.clone()).collect();
     let repository =
         options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&sources);
-    parcels.iter().filter_map(|parcel| parcel.shown).for_each(|shown| progress.layer(&shown, LayerEvent::Preparing));
-    let alone;
+    uploads
+        .iter()
+        .filter_map(|upload| upload.display_digest)
+        .for_each(|display_digest| progress.layer(&display_digest, LayerEvent::Preparing));
+    let without_mounts;
     let receiver = match repository.connect_for_push().await {
         // An account that may push here may lack read access to the mount sources, and some registries then deny both.
         Err(RegistryError::PushDenied { .. }) if !sources.is_empty() => {
-            parcels.iter_mut().for_each(|parcel| parcel.sources.clear());
-            alone = options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&[]);
-            alone.connect_for_push().await?
+            uploads.iter_mut().for_each(|upload| upload.sources.clear());
+            without_mounts =
+                options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&[]);
+            without_mounts.connect_for_push().await?
         }
         found => found?,
     };
     let push = Push { store, receiver, options, progress };
-    // Collected: a push that holds a closure could not be sent to another thread.
-    let sending: Vec<_> = parcels.iter().map(|parcel| push.push_blob(parcel)).collect();
+    // Collect first: a future that holds the closure would not be `Send`.
+    let sending: Vec<_> = uploads.iter().map(|upload| push.push_blob(upload)).collect();
     stream::iter(sending).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
     let tag = reference.tag().unwrap_or("latest");
     push.receiver.put_manifest(tag, &image.media_type, &image.digest, &image.bytes).await?;
@@ -108,11 +112,11 @@ fn find_and_hold_image(store: &ImageStore, reference: &Reference) -> Result<(Ima
             false => PushError::NoTag { name: reference.familiar_reference() },
         });
     };
-    let mut held = GcRoots { images: [id].into(), ..GcRoots::default() };
-    store.protect_from_gc(&work, &held)?;
-    // It was there before it was held; is it still?
-    held.blobs = store.layer_archives(&store.image(&id)?);
-    store.protect_from_gc(&work, &held)?;
+    let mut gc_roots = GcRoots { images: [id].into(), ..GcRoots::default() };
+    store.protect_from_gc(&work, &gc_roots)?;
+    // Read the image again: it may have been removed before it was protected.
+    gc_roots.blobs = store.layer_archives(&store.image(&id)?);
+    store.protect_from_gc(&work, &gc_roots)?;
     Ok((id, work))
 }
 
@@ -125,9 +129,9 @@ fn plan_uploads(
     image: &ExportManifest,
 ) -> Result<Vec<BlobUpload>, PushError> {
     let diff_ids = store.image(id)?.layers.into_iter().map(|layer| Some(layer.diff_id));
-    let mut parcels: Vec<BlobUpload> = Vec::new();
-    for (blob, shown) in image.layers.iter().zip(diff_ids).chain([(&image.config, None)]) {
-        if parcels.iter().any(|parcel| parcel.blob.digest == blob.digest) {
+    let mut uploads: Vec<BlobUpload> = Vec::new();
+    for (blob, display_digest) in image.layers.iter().zip(diff_ids).chain([(&image.config, None)]) {
+        if uploads.iter().any(|upload| upload.blob.digest == blob.digest) {
             continue;
         }
         let mut sources = Vec::new();
@@ -136,40 +140,41 @@ fn plan_uploads(
             sources.extend(path);
         }
         sources.truncate(SOURCES_MAX);
-        parcels.push(BlobUpload { blob: blob.clone(), shown, sources });
+        uploads.push(BlobUpload { blob: blob.clone(), display_digest, sources });
     }
-    Ok(parcels)
+    Ok(uploads)
 }
 
 /// Another repository's path in the target registry; `None` if it is in a different registry.
 fn mount_source_path(options: &PullOptions, reference: &Reference, other: &Reference) -> Option<String> {
-    let place = |name: &Reference| options.registries.endpoints(name).ok()?.into_iter().find(|place| !place.is_mirror);
-    let (here, there) = (place(reference)?, place(other)?);
-    (here.host == there.host && here.repository != there.repository).then_some(there.repository)
+    let upstream =
+        |name: &Reference| options.registries.endpoints(name).ok()?.into_iter().find(|upstream| !upstream.is_mirror);
+    let (target, source) = (upstream(reference)?, upstream(other)?);
+    (target.host == source.host && target.repository != source.repository).then_some(source.repository)
 }
 
 impl Push<'_> {
-    async fn push_blob(&self, parcel: &BlobUpload) -> Result<(), PushError> {
-        let tell = |event| {
-            if let Some(shown) = &parcel.shown {
-                self.progress.layer(shown, event);
+    async fn push_blob(&self, upload: &BlobUpload) -> Result<(), PushError> {
+        let report = |event| {
+            if let Some(display_digest) = &upload.display_digest {
+                self.progress.layer(display_digest, event);
             }
         };
-        if self.receiver.has_blob(&parcel.blob.digest).await? {
-            tell(LayerEvent::LayerExists);
+        if self.receiver.has_blob(&upload.blob.digest).await? {
+            report(LayerEvent::LayerExists);
             return Ok(());
         }
-        let mut place = None;
-        for from in &parcel.sources {
-            match self.receiver.start_upload(Some((&parcel.blob.digest, from))).await {
+        let mut upload_url = None;
+        for from in &upload.sources {
+            match self.receiver.start_upload(Some((&upload.blob.digest, from))).await {
                 Ok(Upload::Mounted) => {
-                    tell(LayerEvent::Mounted { from: from.clone() });
+                    report(LayerEvent::Mounted { from: from.clone() });
                     return Ok(());
                 }
-                // It goes on as an upload like any other.
-                Ok(Upload::At(at)) => place = Some(at),
+                // The registry did not mount the blob, and started a normal upload instead.
+                Ok(Upload::At(at)) => upload_url = Some(at),
                 Err(error) => {
-                    tracing::debug!(%error, blob = %parcel.blob.digest, %from, "cannot mount the blob: uploading it instead")
+                    tracing::debug!(%error, blob = %upload.blob.digest, %from, "cannot mount the blob: uploading it instead")
                 }
             }
         }
@@ -177,36 +182,36 @@ impl Push<'_> {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let at = match place.take() {
+            let at = match upload_url.take() {
                 Some(at) => Upload::At(at),
                 None => self.receiver.start_upload(None).await?,
             };
             let Upload::At(at) = at else { return Ok(()) };
-            match self.upload_with_progress(parcel, at, &tell).await {
+            match self.upload_with_progress(upload, at, &report).await {
                 Ok(()) => break,
                 Err(error) if error.is_retryable() && attempt < timeouts.attempts => {
                     let wait = timeouts.backoff_delay(attempt);
-                    tracing::debug!(%error, blob = %parcel.blob.digest, ?wait, "retrying the blob upload");
-                    tell(LayerEvent::Retrying { seconds: wait.as_secs() });
+                    tracing::debug!(%error, blob = %upload.blob.digest, ?wait, "retrying the blob upload");
+                    report(LayerEvent::Retrying { seconds: wait.as_secs() });
                     sleep(wait).await;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        tell(LayerEvent::Pushed);
+        report(LayerEvent::Pushed);
         Ok(())
     }
 
     async fn upload_with_progress(
         &self,
-        parcel: &BlobUpload,
+        upload: &BlobUpload,
         at: ScopedUrl,
-        tell: &impl Fn(LayerEvent),
+        report: &impl Fn(LayerEvent),
     ) -> Result<(), RegistryError> {
-        let (sent, total) = (Arc::new(AtomicU64::new(0)), parcel.blob.size);
-        let file = self.store.blob_path(&parcel.blob.digest);
-        let sending = self.receiver.upload_blob(at, &parcel.blob, &file, &sent);
-        with_progress(sending, &sent, |current| tell(LayerEvent::Pushing { current, total })).await
+        let (sent, total) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
+        let file = self.store.blob_path(&upload.blob.digest);
+        let sending = self.receiver.upload_blob(at, &upload.blob, &file, &sent);
+        with_progress(sending, &sent, |current| report(LayerEvent::Pushing { current, total })).await
     }
 }
 

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_are_read() {
+    fn www_authenticate_challenges_are_parsed() {
         let hub = r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#;
         let expected = Challenge::Bearer {
             realm: "https://auth.docker.io/token".into(),
@@ -95,7 +95,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_header_panics_or_loops(text in "[a-zA-Z=\", \\\\é]{0,60}") {
+        fn www_authenticate_parser_never_panics_or_loops(text in "[a-zA-Z=\", \\\\é]{0,60}") {
             parse_challenge_headers([text.as_str()].into_iter());
         }
     }

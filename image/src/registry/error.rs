@@ -17,56 +17,56 @@ pub enum RegistryError {
     /// The connection was refused.
     #[error("cannot reach registry {host}: connection refused (is it running?)")]
     Refused {
-        /// Name and port.
+        /// Host name and port.
         host: String,
     },
-    /// It could not be connected to.
+    /// The registry is unreachable.
     #[error("cannot reach registry {host}: {reason}")]
     Unreachable {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The chain of causes, down to the system call.
         reason: String,
     },
-    /// Its certificate is not trusted.
+    /// The registry's certificate is not trusted.
     #[error(
         "cannot trust registry {host}: {reason}: put its CA into /etc/containers/certs.d/{host}/ca.crt, \
          or mark it insecure in registries.conf"
     )]
     Certificate {
-        /// Name and port.
+        /// Host name and port.
         host: String,
-        /// What is wrong with it.
+        /// Why the certificate is not trusted.
         reason: String,
     },
-    /// It does not speak TLS.
+    /// The registry does not speak TLS.
     #[error("registry {host} does not speak https: mark it insecure in registries.conf to use plain http")]
     NotTls {
-        /// Name and port.
+        /// Host name and port.
         host: String,
     },
-    /// It did not answer in time.
+    /// The registry did not respond in time.
     #[error("registry {host} did not answer: {waiting} took longer than {seconds} s")]
     Timeout {
-        /// Name and port.
+        /// Host name and port.
         host: String,
-        /// What was waited for.
+        /// The step that timed out.
         waiting: &'static str,
-        /// How long, in seconds.
+        /// The timeout, in seconds.
         seconds: f64,
     },
     /// The connection broke.
     #[error("the connection to registry {host} broke: {reason}")]
     Broken {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The cause.
         reason: String,
     },
-    /// It answered with an error that has no variant of its own.
+    /// The registry returned an error that has no dedicated variant.
     #[error("registry {host} answered {status}{detail} to {request}")]
     Status {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The request.
         request: String,
@@ -80,7 +80,7 @@ pub enum RegistryError {
         "registry {host} refuses more requests for now (toomanyrequests{detail}): try again in {seconds} s, or log in"
     )]
     TooManyRequests {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The registry's message, with a leading separator.
         detail: String,
@@ -122,7 +122,7 @@ pub enum RegistryError {
     /// User and password are wrong.
     #[error("{host}: unauthorized: {detail}")]
     Unauthorized {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The registry's message.
         detail: String,
@@ -130,7 +130,7 @@ pub enum RegistryError {
     /// The registry redirects to a forbidden location.
     #[error("registry {host} redirects to {location}, which is refused: {reason}")]
     Redirect {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The redirect target.
         location: String,
@@ -140,15 +140,15 @@ pub enum RegistryError {
     /// The registry requires an unsupported or unsafe authentication method.
     #[error("cannot log in to registry {host}: {reason}")]
     Challenge {
-        /// Name and port.
+        /// Host name and port.
         host: String,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
     /// The response exceeds the size limit for this kind of document.
     #[error("registry {host} sent a {what} of more than {bytes_max} bytes, which is refused")]
     TooLarge {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// What kind of document.
         what: &'static str,
@@ -158,11 +158,11 @@ pub enum RegistryError {
     /// The content does not match the requested digest.
     #[error("registry {host} sent a wrong {what}: expected digest {expected}, received {actual}")]
     WrongDigest {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// What kind of document.
         what: &'static str,
-        /// The digest that was asked for.
+        /// The requested digest.
         expected: Digest,
         /// The digest of the received content.
         actual: Digest,
@@ -170,7 +170,7 @@ pub enum RegistryError {
     /// The blob's size does not match the manifest.
     #[error("registry {host} sent blob {digest} with a wrong size: expected {expected} bytes, received {received}")]
     WrongSize {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The blob.
         digest: Digest,
@@ -182,7 +182,7 @@ pub enum RegistryError {
     /// The blob was truncated on repeated attempts.
     #[error("registry {host} sent blob {digest} truncated: expected {expected} bytes, received {received}")]
     Truncated {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The blob.
         digest: Digest,
@@ -191,10 +191,10 @@ pub enum RegistryError {
         /// Bytes received.
         received: u64,
     },
-    /// The HTTP client could not be made.
+    /// The HTTP client could not be created.
     #[error("cannot prepare the connection to registry {host}: {reason}")]
     Client {
-        /// Name and port.
+        /// Host name and port.
         host: String,
         /// The cause.
         reason: String,
@@ -213,7 +213,7 @@ impl RegistryError {
             | RegistryError::Truncated { .. } => ErrorKind::Unavailable,
             RegistryError::Timeout { .. } => ErrorKind::Timeout,
             RegistryError::ManifestUnknown { .. } | RegistryError::NameUnknown { .. } => ErrorKind::NotFound,
-            // As docker's engine: whether it is missing or private, the registry does not say.
+            // As in dockerd: the registry does not reveal whether the repository is missing or private.
             RegistryError::Denied { .. } | RegistryError::PushDenied { .. } => ErrorKind::NotFound,
             RegistryError::Unauthorized { .. } => ErrorKind::Unauthenticated,
             RegistryError::Redirect { .. } => ErrorKind::Forbidden,
@@ -255,7 +255,7 @@ impl RegistryError {
                 | RegistryError::NotTls { .. }
                 | RegistryError::Broken { .. }
                 | RegistryError::Timeout { waiting: CONNECTING, .. }
-                // What web servers say to plain http on their TLS port.
+                // Web servers respond with 400 to plain HTTP on their TLS port.
                 | RegistryError::Status { status: 400, .. }
         )
     }
@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_pass_is_told_by_the_kind() {
+    fn registry_error_kind_determines_retryability() {
         let host = || "registry".to_owned();
         let status = |status| RegistryError::Status { host: host(), request: host(), status, detail: String::new() };
         for (error, kind) in [

@@ -75,12 +75,12 @@ impl Repository {
         hint: Option<String>,
         settings: &RegistrySettings,
     ) -> Result<Repository, RegistryError> {
-        let make = |endpoint: Endpoint| {
+        let new_transport = |endpoint: Endpoint| {
             let credentials = credentials(&endpoint);
             Transport::new(endpoint, credentials, settings)
         };
         let health = Mutex::new(vec![Health::Untried; endpoints.len()]);
-        let transports = endpoints.into_iter().map(make).collect::<Result<_, _>>()?;
+        let transports = endpoints.into_iter().map(new_transport).collect::<Result<_, _>>()?;
         Ok(Repository { reference: reference.clone(), transports, health, hint, notes: Mutex::default() })
     }
 
@@ -153,13 +153,13 @@ impl Repository {
     pub(crate) async fn fetch_small_blob(
         &self,
         blob: &Descriptor,
-        what: &'static str,
+        document_kind: &'static str,
         bytes_max: u64,
     ) -> Result<Vec<u8>, RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            if let Some(bytes) =
-                failover.record_endpoint_result(self.fetch_small_blob_from(transport, blob, what, bytes_max).await)
+            if let Some(bytes) = failover
+                .record_endpoint_result(self.fetch_small_blob_from(transport, blob, document_kind, bytes_max).await)
             {
                 return Ok(bytes);
             }
@@ -171,23 +171,23 @@ impl Repository {
         &self,
         transport: &Transport,
         blob: &Descriptor,
-        what: &'static str,
+        document_kind: &'static str,
         bytes_max: u64,
     ) -> Result<Vec<u8>, RegistryError> {
         let path = blob_path(transport, &blob.digest);
         let response = self.request_from_endpoint(transport, Method::GET, &path, &HeaderMap::new(), None).await?;
         let host = transport.host();
         if blob.size > bytes_max {
-            return Err(RegistryError::TooLarge { host, what, bytes_max });
+            return Err(RegistryError::TooLarge { host, what: document_kind, bytes_max });
         }
-        let bytes = transport.read_body(response, what, bytes_max as usize).await?;
+        let bytes = transport.read_body(response, document_kind, bytes_max as usize).await?;
         if bytes.len() as u64 != blob.size {
             let (expected, received) = (blob.size, bytes.len() as u64);
             return Err(RegistryError::WrongSize { host, digest: blob.digest, expected, received });
         }
         let actual = blob.digest.digest_with_same_algorithm(&bytes);
         if actual != blob.digest {
-            return Err(RegistryError::WrongDigest { host, what, expected: blob.digest, actual });
+            return Err(RegistryError::WrongDigest { host, what: document_kind, expected: blob.digest, actual });
         }
         Ok(bytes)
     }
@@ -423,14 +423,15 @@ pub(crate) async fn check_login(
             Ok(RequestOutcome::Refused(refusal)) => transport.status_error(refusal),
             Err(error) => error,
         };
-        let answered = error.is_registry_response();
+        let responded = error.is_registry_response();
         last = Some(more_specific_error(last, error));
-        if answered {
+        if responded {
             break;
         }
     }
-    let nowhere = || RegistryError::Unreachable { host: String::new(), reason: "no endpoint is configured".into() };
-    Err(last.unwrap_or_else(nowhere))
+    let no_endpoint_error =
+        || RegistryError::Unreachable { host: String::new(), reason: "no endpoint is configured".into() };
+    Err(last.unwrap_or_else(no_endpoint_error))
 }
 
 /// Returns the more informative error; on a tie the later one, as mirrors are tried before the upstream registry.

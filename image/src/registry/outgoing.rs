@@ -51,7 +51,7 @@ impl RequestBody {
                     path: path.clone(),
                     file: None,
                     at: *start,
-                    left: *length,
+                    remaining: *length,
                     sent: Arc::clone(&self.sent),
                 };
                 let pieces = stream::try_unfold(reading, FileRangeReader::read_next_chunk);
@@ -65,13 +65,13 @@ struct FileRangeReader {
     path: PathBuf,
     file: Option<File>,
     at: u64,
-    left: u64,
+    remaining: u64,
     sent: Arc<AtomicU64>,
 }
 
 impl FileRangeReader {
     async fn read_next_chunk(mut self) -> std::io::Result<Option<(Bytes, FileRangeReader)>> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Ok(None);
         }
         let mut file = match self.file.take() {
@@ -82,10 +82,10 @@ impl FileRangeReader {
                 file
             }
         };
-        let mut piece = vec![0; self.left.min(READ_CHUNK_BYTES) as usize];
+        let mut piece = vec![0; self.remaining.min(READ_CHUNK_BYTES) as usize];
         file.read_exact(&mut piece).await?;
         self.file = Some(file);
-        self.left -= piece.len() as u64;
+        self.remaining -= piece.len() as u64;
         self.sent.fetch_add(piece.len() as u64, Ordering::Relaxed);
         Ok(Some((piece.into(), self)))
     }

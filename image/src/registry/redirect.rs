@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_lead_out_but_not_in() {
+    fn registry_redirect_to_local_or_metadata_address_or_http_is_rejected() {
         check("https://a.io/x", "https://cdn.io/y", true);
         check("http://10.0.0.1:5000/x", "http://10.0.0.2/y", true);
         check("http://127.0.0.1:5000/x", "http://127.0.0.1:6000/y", true);
@@ -60,11 +60,11 @@ mod tests {
         check("https://a.io/x", "ftp://a.io/x", false);
         check("https://a.io/x", "https://user:pw@a.io/x", false);
         let cloud = ["169.254.169.254", "[fd00:ec2::254]", "100.100.100.200", "[::ffff:169.254.169.254]"];
-        let own = ["127.0.0.1", "[::1]", "localhost", "[::ffff:127.0.0.1]", "[fe80::1]", "0.0.0.0"];
-        for inside in cloud.into_iter().chain(own) {
+        let local = ["127.0.0.1", "[::1]", "localhost", "[::ffff:127.0.0.1]", "[fe80::1]", "0.0.0.0"];
+        for inside in cloud.into_iter().chain(local) {
             check("http://a.io/x", &format!("http://{inside}/x"), false);
         }
-        // One on this machine may have its files elsewhere on it, but nobody is to ask the cloud who we are.
+        // A local registry may redirect within this host, but never to a cloud metadata service.
         for inside in cloud {
             check("http://127.0.0.1:5000/x", &format!("http://{inside}/x"), false);
         }

@@ -8,11 +8,11 @@ use super::{RegistryError, Repository, Transport};
 
 const RESULTS_BYTES_MAX: usize = 4 << 20;
 
-/// A repository that was found.
+/// A repository in a search response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct SearchResult {
-    /// Its name within the registry.
+    /// The repository's name within the registry.
     pub name: String,
     /// The owner's description.
     pub description: Option<String>,
@@ -31,13 +31,13 @@ struct SearchResponse {
 }
 
 impl Repository {
-    /// Searches for repositories that match `words`, in the registry's ranking order.
-    pub(crate) async fn search(&self, words: &str, limit: u32) -> Result<Vec<SearchResult>, RegistryError> {
+    /// Searches for repositories that match `query`, in the registry's ranking order.
+    pub(crate) async fn search(&self, query: &str, limit: u32) -> Result<Vec<SearchResult>, RegistryError> {
         let path = |transport: &Transport| {
             // URLs are relative to `/v2/`; search is under `/v1/`.
             let mut url = transport.api_url("../v1/search").ok();
             url.iter_mut().for_each(|url| {
-                url.query_pairs_mut().append_pair("q", words).append_pair("n", &limit.to_string());
+                url.query_pairs_mut().append_pair("q", query).append_pair("n", &limit.to_string());
             });
             format!("../v1/search?{}", url.as_ref().and_then(reqwest::Url::query).unwrap_or_default())
         };

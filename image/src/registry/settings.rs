@@ -13,7 +13,7 @@ use crate::environment::Environment;
 
 const BACK_OFF_MAX: Duration = Duration::from_secs(8);
 
-/// How to talk to registries.
+/// The certificates and timeouts of registry connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegistrySettings {
     /// The directories with per-registry certificates.
@@ -53,7 +53,7 @@ pub struct Timeouts {
     pub attempts: u32,
     /// The first wait between two attempts; it doubles with each.
     pub retry_first: Duration,
-    /// The longest wait that a registry may ask for.
+    /// The longest `Retry-After` delay that the client accepts.
     pub retry_after_max: Duration,
 }
 
@@ -76,7 +76,7 @@ impl Timeouts {
     }
 }
 
-/// A user's proof of identity for one registry.
+/// A user's credentials for one registry.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Credentials {
     /// The user name.
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_a_limit() {
+    fn registry_retry_backoff_doubles_up_to_the_maximum() {
         let timeouts = Timeouts::default();
         let waits: Vec<u64> = (0..7).map(|attempts| timeouts.backoff_delay(attempts).as_secs()).collect();
         assert_eq!(waits, [1, 1, 2, 4, 8, 8, 8]);

@@ -43,8 +43,8 @@ const CONTENT: &str = "the response";
 pub(crate) struct Transport {
     pub(super) endpoint: Endpoint,
     pub(super) timeouts: Timeouts,
-    /// For the endpoint's host.
-    own: Clients,
+    /// The clients for the endpoint's host.
+    for_host: Clients,
     /// For other hosts, which are not sent the client certificate.
     others: Clients,
     credentials: Option<Credentials>,
@@ -56,8 +56,8 @@ pub(crate) struct Transport {
 /// One HTTP client for each address scope.
 #[derive(Clone)]
 struct Clients {
-    anywhere: reqwest::Client,
-    machine: reqwest::Client,
+    unrestricted: reqwest::Client,
+    local: reqwest::Client,
     outside: reqwest::Client,
 }
 
@@ -88,7 +88,7 @@ pub(super) struct ErrorResponse {
     pub(super) status: u16,
     /// The first code, such as `MANIFEST_UNKNOWN`.
     pub(super) code: String,
-    /// In docker's form: `manifest unknown: manifest unknown`.
+    /// The error in Docker's format: `manifest unknown: manifest unknown`.
     pub(super) detail: String,
     request: String,
 }
@@ -119,15 +119,15 @@ impl Transport {
         let tls = tls_config_for_host(authority, &client_settings, verify).map_err(failed)?;
         let proxies = Proxies::from_env().map_err(failed)?;
         let clients = |tls| Clients::new(tls, &proxies, &client_settings).map_err(|error| failed(error.to_string()));
-        let own = clients(tls.for_host)?;
-        let others = tls.others.map_or_else(|| Ok(own.clone()), clients)?;
+        let for_host = clients(tls.for_host)?;
+        let others = tls.others.map_or_else(|| Ok(for_host.clone()), clients)?;
         let header =
             credentials.as_ref().and_then(|credentials| credentials.registry_token.as_deref()).and_then(bearer_header);
         let repository = (!endpoint.repository.is_empty()).then(|| format!("repository:{}:pull", endpoint.repository));
         let scopes = repository.into_iter().collect();
         let session = Mutex::new(Session { header, ..Session::default() });
         let timeouts = settings.timeouts.clone();
-        Ok(Transport { endpoint, timeouts, own, others, credentials, scopes, session })
+        Ok(Transport { endpoint, timeouts, for_host, others, credentials, scopes, session })
     }
 
     /// Requests no repository scope: the registry's challenge specifies what a login needs.
@@ -160,7 +160,7 @@ impl Transport {
         Url::parse(&text).map_err(invalid)
     }
 
-    /// Sends a request until it is answered with success or a refusal, or the attempts are used up.
+    /// Retries a request until the registry accepts or rejects it, or no attempts remain.
     pub(super) async fn request_api_path(
         &self,
         method: Method,
@@ -186,11 +186,11 @@ impl Transport {
         headers: &HeaderMap,
         body: Option<&RequestBody>,
     ) -> Result<RequestOutcome, RegistryError> {
-        let place = ScopedUrl { url: url.clone(), reach: AddressScope::Anywhere };
+        let scoped_url = ScopedUrl { url: url.clone(), reach: AddressScope::Anywhere };
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let result = self.send_authenticated(&method, &place, headers, body).await;
+            let result = self.send_authenticated(&method, &scoped_url, headers, body).await;
             let (error, wait) = match result {
                 Ok(RequestOutcome::Refused(refusal)) if is_retryable_status(refusal.status) => {
                     (self.status_error(refusal), None)
@@ -200,7 +200,7 @@ impl Transport {
                 }
                 Err(AttemptError::Error(error)) if error.is_retryable() => (error, None),
                 Err(AttemptError::Error(error)) => return Err(error),
-                Ok(answer) => return Ok(answer),
+                Ok(outcome) => return Ok(outcome),
             };
             let attempts = self.max_attempts_for_error(&error);
             let wait = wait.unwrap_or_else(|| self.timeouts.backoff_delay(attempt));
@@ -220,12 +220,12 @@ impl Transport {
     pub(super) async fn request_without_retries(
         &self,
         method: Method,
-        place: &ScopedUrl,
+        scoped_url: &ScopedUrl,
         headers: &HeaderMap,
         body: Option<&RequestBody>,
     ) -> Result<RequestOutcome, RegistryError> {
-        match self.send_authenticated(&method, place, headers, body).await {
-            Ok(answer) => Ok(answer),
+        match self.send_authenticated(&method, scoped_url, headers, body).await {
+            Ok(outcome) => Ok(outcome),
             Err(AttemptError::Busy { refusal, .. }) => Err(self.status_error(refusal)),
             Err(AttemptError::Error(error)) => Err(error),
         }
@@ -248,20 +248,20 @@ impl Transport {
         Ok(ScopedUrl { url: next, reach: AddressScope::for_response_from(response.remote_addr()) })
     }
 
-    fn http_client_for(&self, place: &ScopedUrl) -> &reqwest::Client {
-        let home = self.api_url("").ok();
-        let is_own = home.as_ref().and_then(Url::host_str) == place.url.host_str();
-        let clients = if is_own { &self.own } else { &self.others };
-        match place.reach {
-            AddressScope::Anywhere => &clients.anywhere,
-            AddressScope::Machine => &clients.machine,
+    fn http_client_for(&self, scoped_url: &ScopedUrl) -> &reqwest::Client {
+        let api_url = self.api_url("").ok();
+        let is_endpoint_host = api_url.as_ref().and_then(Url::host_str) == scoped_url.url.host_str();
+        let clients = if is_endpoint_host { &self.for_host } else { &self.others };
+        match scoped_url.reach {
+            AddressScope::Anywhere => &clients.unrestricted,
+            AddressScope::Machine => &clients.local,
             AddressScope::Outside => &clients.outside,
         }
     }
 
     fn max_attempts_for_error(&self, error: &RegistryError) -> u32 {
         match error {
-            // Nothing listens, and that will not change within seconds.
+            // A server that is not listening will not start within seconds.
             RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => 1,
             // The next endpoint is a better bet than this one again.
             RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } if self.endpoint.is_mirror => 1,
@@ -301,27 +301,27 @@ impl Transport {
     async fn send_authenticated(
         &self,
         method: &Method,
-        place: &ScopedUrl,
+        scoped_url: &ScopedUrl,
         headers: &HeaderMap,
         body: Option<&RequestBody>,
     ) -> Result<RequestOutcome, AttemptError> {
         let home = self.api_url("")?;
-        for round in 0.. {
+        for attempt in 0.. {
             let (header, generation) = {
                 let session = self.session.lock().await;
                 (session.header.clone(), session.generation)
             };
-            let header = header.filter(|_| place.url.origin() == home.origin());
-            let response = self.send_following_redirects(method, place, headers, header, body).await?;
+            let header = header.filter(|_| scoped_url.url.origin() == home.origin());
+            let response = self.send_following_redirects(method, scoped_url, headers, header, body).await?;
             let status = response.status().as_u16();
             // Ignore challenges from a redirect target: the credentials are not meant for it.
-            let own = response.url().origin() == home.origin();
-            if own && round < 2 && self.authenticate(&response, generation).await? {
+            let is_same_origin = response.url().origin() == home.origin();
+            if is_same_origin && attempt < 2 && self.authenticate(&response, generation).await? {
                 continue;
             }
             let stated = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
             if status == 429 || (status == 503 && stated.is_some()) {
-                let refusal = self.read_error_response(method, &place.url, response).await;
+                let refusal = self.read_error_response(method, &scoped_url.url, response).await;
                 return Err(match stated {
                     Some(seconds) => AttemptError::Busy { seconds, refusal },
                     None => AttemptError::Error(self.status_error(refusal)),
@@ -330,7 +330,7 @@ impl Transport {
             if (200..300).contains(&status) {
                 return Ok(RequestOutcome::Good(response));
             }
-            return Ok(RequestOutcome::Refused(self.read_error_response(method, &place.url, response).await));
+            return Ok(RequestOutcome::Refused(self.read_error_response(method, &scoped_url.url, response).await));
         }
         Err(AttemptError::Error(RegistryError::Challenge {
             host: self.host(),
@@ -343,23 +343,23 @@ impl Transport {
     async fn send_following_redirects(
         &self,
         method: &Method,
-        place: &ScopedUrl,
+        scoped_url: &ScopedUrl,
         headers: &HeaderMap,
         mut authorization: Option<HeaderValue>,
         body: Option<&RequestBody>,
     ) -> Result<Response, RegistryError> {
-        let mut place = place.clone();
+        let mut scoped_url = scoped_url.clone();
         let (mut method, mut body) = (method.clone(), body);
         // The last two segments of the path, such as `blobs/sha256:…`.
         let (name, kind) = {
-            let mut segments = place.url.path().rsplit('/');
+            let mut segments = scoped_url.url.path().rsplit('/');
             (segments.next().unwrap_or_default().to_owned(), segments.next().unwrap_or_default().to_owned())
         };
         let is_content = matches!(method, Method::GET | Method::HEAD) && matches!(&*kind, "blobs" | "manifests");
         let is_verified = is_content && name.parse::<Digest>().is_ok();
         let waiting = if is_content { CONTENT } else { "the answer" };
         for _ in 0..=REDIRECTS_MAX {
-            let request = self.http_client_for(&place).request(method.clone(), place.url.clone());
+            let request = self.http_client_for(&scoped_url).request(method.clone(), scoped_url.url.clone());
             let mut request = request.headers(headers.clone());
             if let Some(value) = &authorization {
                 request = request.header(AUTHORIZATION, value.clone());
@@ -375,12 +375,12 @@ impl Transport {
             if response.status() == 303 && method != Method::HEAD {
                 (method, body) = (Method::GET, None);
             }
-            if next.url.origin() != place.url.origin() {
+            if next.url.origin() != scoped_url.url.origin() {
                 authorization = None;
             }
-            place = next;
+            scoped_url = next;
         }
-        let location = sanitize_error_detail(place.url.as_str());
+        let location = sanitize_error_detail(scoped_url.url.as_str());
         Err(RegistryError::Redirect { host: self.host(), location, reason: "there are too many redirects" })
     }
 
@@ -390,12 +390,12 @@ impl Transport {
         waiting: &'static str,
         body: Option<&RequestBody>,
     ) -> Result<Response, RegistryError> {
-        // The client's own limit covers the connection alone.
+        // The HTTP client's timeout covers only connecting.
         let mut limit = self.timeouts.stall.max(self.timeouts.connect);
         if body.is_some() {
             limit = limit.saturating_mul(UPLOAD_TIMEOUT_FACTOR);
         }
-        let mut answer = std::pin::pin!(request.send());
+        let mut pending_response = std::pin::pin!(request.send());
         let long = limit.max(self.timeouts.stall.saturating_mul(CONTENT_TIMEOUT_FACTOR));
         let mut hang = std::pin::pin!(self.detect_hung_endpoint(limit));
         if waiting == CONTENT {
@@ -404,7 +404,7 @@ impl Transport {
         loop {
             let sent = body.map(RequestBody::bytes_sent);
             let result = tokio::select! {
-                result = timeout(limit, &mut answer) => result,
+                result = timeout(limit, &mut pending_response) => result,
                 error = &mut hang, if waiting == CONTENT => return Err(error),
             };
             return match result {
@@ -422,7 +422,7 @@ impl Transport {
     async fn detect_hung_endpoint(&self, limit: Duration) -> RegistryError {
         sleep(limit).await;
         if let Ok(url) = self.api_url("")
-            && timeout(limit, self.own.anywhere.get(url).send()).await.is_err()
+            && timeout(limit, self.for_host.unrestricted.get(url).send()).await.is_err()
         {
             return self.timeout_error(CONTENT, limit.saturating_mul(2));
         }
@@ -439,13 +439,13 @@ impl Transport {
         response: &mut Response,
         pace: &mut Throughput,
     ) -> Result<Option<bytes::Bytes>, RegistryError> {
-        let (stall, began) = (self.timeouts.stall, Instant::now());
+        let (stall, started_at) = (self.timeouts.stall, Instant::now());
         let piece = match timeout(stall, response.chunk()).await {
             Ok(Ok(piece)) => piece,
             Ok(Err(error)) => return Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
             Err(_) => return Err(self.timeout_error("the next bytes", stall)),
         };
-        pace.waited += began.elapsed();
+        pace.waited += started_at.elapsed();
         pace.bytes += piece.as_ref().map_or(0, |piece| piece.len() as u64);
         if piece.is_some() && pace.waited > stall && pace.bytes < pace.waited.as_secs() * BYTES_PER_SECOND_MIN {
             return Err(self.timeout_error("a transfer below the minimum speed", stall));
@@ -457,10 +457,11 @@ impl Transport {
     pub(super) async fn read_body(
         &self,
         mut response: Response,
-        what: &'static str,
+        description: &'static str,
         bytes_max: usize,
     ) -> Result<Vec<u8>, RegistryError> {
-        let too_large = || RegistryError::TooLarge { host: self.host(), what, bytes_max: bytes_max as u64 };
+        let too_large =
+            || RegistryError::TooLarge { host: self.host(), what: description, bytes_max: bytes_max as u64 };
         if response.content_length().is_some_and(|length| length > bytes_max as u64) {
             return Err(too_large());
         }
@@ -497,9 +498,9 @@ impl Transport {
 impl Clients {
     fn new(tls: ClientConfig, proxies: &Proxies, settings: &ClientSettings) -> Result<Clients, reqwest::Error> {
         let client = |reach| build_client(tls.clone(), proxies.clone(), reach, settings);
-        let (anywhere, machine, outside) =
+        let (unrestricted, local, outside) =
             (client(AddressScope::Anywhere)?, client(AddressScope::Machine)?, client(AddressScope::Outside)?);
-        Ok(Clients { anywhere, machine, outside })
+        Ok(Clients { unrestricted, local, outside })
     }
 }
 

@@ -65,17 +65,22 @@ impl Repository {
         let (mut found, mut received) = (Vec::new(), 0);
         let mut path = None;
         for _ in 0..TAG_PAGES_MAX {
-            let of = |transport: &Transport| {
+            let page_path = |transport: &Transport| {
                 path.clone().unwrap_or_else(|| format!("{}/tags/list", transport.endpoint.repository))
             };
-            let (transport, response) =
-                self.request_with_failover(Method::GET, of, &HeaderMap::new(), Some(Target::Tag("latest"))).await?;
+            let (transport, response) = self
+                .request_with_failover(Method::GET, page_path, &HeaderMap::new(), Some(Target::Tag("latest")))
+                .await?;
             let next = response.headers().get(LINK).and_then(|value| parse_next_page_link(value.to_str().ok()?));
-            let what = "list of tags";
-            let body = transport.read_body(response, what, TAGS_BYTES_MAX).await?;
+            let description = "list of tags";
+            let body = transport.read_body(response, description, TAGS_BYTES_MAX).await?;
             received += body.len();
             if received > TAGS_BYTES_MAX {
-                return Err(RegistryError::TooLarge { host: transport.host(), what, bytes_max: TAGS_BYTES_MAX as u64 });
+                return Err(RegistryError::TooLarge {
+                    host: transport.host(),
+                    what: description,
+                    bytes_max: TAGS_BYTES_MAX as u64,
+                });
             }
             let broken =
                 |error: serde_json::Error| RegistryError::Broken { host: transport.host(), reason: error.to_string() };
@@ -189,8 +194,8 @@ impl PushTarget<'_> {
         let stated = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         match stated {
             Some(actual) if actual != *digest => {
-                let (host, what) = (self.transport.host(), "manifest");
-                Err(RegistryError::WrongDigest { host, what, expected: *digest, actual })
+                let (host, description) = (self.transport.host(), "manifest");
+                Err(RegistryError::WrongDigest { host, what: description, expected: *digest, actual })
             }
             _ => Ok(()),
         }
@@ -210,7 +215,7 @@ fn octet_stream_header() -> (reqwest::header::HeaderName, HeaderValue) {
 
 /// The upload URL with the `digest` parameter that completes the upload.
 fn completion_url(at: &ScopedUrl, digest: &Digest) -> ScopedUrl {
-    let mut place = at.clone();
-    place.url.query_pairs_mut().append_pair("digest", &digest.to_string());
-    place
+    let mut scoped_url = at.clone();
+    scoped_url.url.query_pairs_mut().append_pair("digest", &digest.to_string());
+    scoped_url
 }

@@ -10,7 +10,7 @@ use super::lease::WorkDir;
 use crate::digest::Digest;
 
 impl ImageStore {
-    /// A blob's bytes, verified; `None` if it is not there.
+    /// Reads and verifies a blob; `None` if it does not exist.
     pub(crate) fn read_blob(&self, digest: &Digest, bytes_max: u64) -> Result<Option<Vec<u8>>, StoreError> {
         let path = self.blob_path(digest);
         let Some(file) = self.open_blob(digest)? else { return Ok(None) };

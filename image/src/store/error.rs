@@ -17,15 +17,15 @@ pub enum StoreError {
     /// A system call failed.
     #[error("cannot {operation} {path}{}", io_error_hint(source))]
     Io {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         operation: &'static str,
         /// The path operated on.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The list of images cannot be understood.
+    /// The image index cannot be parsed.
     #[error("the list of images {path} is malformed: move it away and pull the images again")]
     MalformedIndex {
         /// The file.
@@ -34,12 +34,12 @@ pub enum StoreError {
         #[source]
         source: serde_json::Error,
     },
-    /// The list of images was written by a later release.
+    /// The image index was written by a later release.
     #[error("the list of images {path} has format version {version}, which this skep does not know: use a newer one")]
     NewerFormat {
         /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The file's format version.
         version: u32,
     },
     /// No image has that name or id.
@@ -53,7 +53,7 @@ pub enum StoreError {
     AmbiguousId {
         /// The requested ID prefix.
         prefix: String,
-        /// How many match.
+        /// The number of matching images.
         count: usize,
     },
     /// The image name is invalid.
@@ -67,24 +67,24 @@ pub enum StoreError {
         /// What is missing or altered.
         reason: String,
     },
-    /// The configuration of an image cannot be understood.
+    /// An image's config cannot be parsed.
     #[error("image {id} has an unusable configuration")]
     Config {
         /// The image.
         id: ImageId,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: ConfigError,
     },
     /// A blob does not match its digest.
     #[error("blob {expected} is damaged: its digest is {actual}")]
     DamagedBlob {
-        /// The digest that it should have.
+        /// The expected digest.
         expected: Digest,
-        /// The digest that it has.
+        /// The actual digest.
         actual: Digest,
     },
-    /// The last name of an image that a container uses.
+    /// The reference is the last one of an image that a container uses.
     #[error(
         "conflict: unable to remove repository reference {reference:?} (must force) - \
          container {container} is using its referenced image {image}"
@@ -92,9 +92,9 @@ pub enum StoreError {
     ReferenceInUse {
         /// The name.
         reference: String,
-        /// The container, 12 digits.
+        /// The container's 12-digit ID.
         container: String,
-        /// The image, 12 digits.
+        /// The image's 12-digit ID.
         image: String,
     },
     /// A running container uses the image.
@@ -102,9 +102,9 @@ pub enum StoreError {
         "conflict: unable to delete {image} (cannot be forced) - image is being used by running container {container}"
     )]
     UsedByRunning {
-        /// The image, 12 digits.
+        /// The image's 12-digit ID.
         image: String,
-        /// The container, 12 digits.
+        /// The container's 12-digit ID.
         container: String,
     },
     /// A stopped container uses the image.
@@ -112,21 +112,21 @@ pub enum StoreError {
         "conflict: unable to delete {image} (must be forced) - image is being used by stopped container {container}"
     )]
     UsedByStopped {
-        /// The image, 12 digits.
+        /// The image's 12-digit ID.
         image: String,
-        /// The container, 12 digits.
+        /// The container's 12-digit ID.
         container: String,
     },
     /// The image has names in several repositories, and was given by id.
     #[error("conflict: unable to delete {image} (must be forced) - image is referenced in multiple repositories")]
     ManyReferences {
-        /// The image, 12 digits.
+        /// The image's 12-digit ID.
         image: String,
     },
     /// A command that is starting a container holds the image.
     #[error("conflict: unable to delete {image} (cannot be forced) - another command is using the image right now")]
     Pinned {
-        /// The image, 12 digits.
+        /// The image's 12-digit ID.
         image: String,
     },
 }
@@ -144,7 +144,7 @@ pub(super) fn is_disk_full(source: &io::Error) -> bool {
 }
 
 impl StoreError {
-    /// What kind of failure it is.
+    /// The error's kind.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_may_be_made_and_a_forbidden_file_stays_forbidden() {
+    fn image_store_disk_full_is_retryable_but_permission_denied_is_not() {
         let failed = |kind: io::ErrorKind| StoreError::Io { operation: "write", path: "x".into(), source: kind.into() };
         for (kind, retryable) in [
             (io::ErrorKind::StorageFull, true),

@@ -11,11 +11,11 @@ use crate::reference::Reference;
 /// An image that is on disk, complete and unpacked.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// The digest of its configuration.
+    /// The digest of the image's config.
     pub id: ImageId,
-    /// Its names with tags, sorted.
+    /// The image's tagged references, sorted.
     pub references: Vec<Reference>,
-    /// Its names with digests, sorted: the digest is that of the manifest or index it was pulled by.
+    /// The image's digest references, sorted. Each has the digest of the manifest or index that was pulled.
     pub repo_digests: Vec<Reference>,
     /// The digest of its manifest, if it came from a registry.
     pub manifest: Option<Digest>,
@@ -29,13 +29,13 @@ pub struct Image {
     pub variant: Option<String>,
     /// Further platforms, from the indexes it was pulled by: builders sometimes omit them from the config.
     pub listed_for: BTreeSet<Platform>,
-    /// When it was built.
+    /// When the image was built.
     pub created: Option<jiff::Timestamp>,
     /// The author stated in the config.
     pub author: Option<String>,
-    /// What a container from it runs by default.
+    /// The defaults for containers of this image.
     pub config: ImageConfig,
-    /// How it was built.
+    /// The image's build history.
     pub history: Vec<HistoryEntry>,
     /// The unpacked size of all its layers, in bytes.
     pub size: u64,
@@ -51,13 +51,13 @@ pub struct Layer {
     pub diff_id: Digest,
     /// The unpacked size of its files, in bytes.
     pub size: u64,
-    /// The unpacked tree, with whiteouts as overlayfs has them.
+    /// The unpacked tree, with whiteouts in overlayfs format.
     pub path: PathBuf,
     pub(crate) link: String,
 }
 
 impl Image {
-    /// What to mount: a directory to change to, and the `lowerdir` entries relative to it, topmost first.
+    /// Returns the working directory for the overlay mount, and the `lowerdir` entries relative to it, topmost first.
     ///
     /// The names are short because all options of mount(2) together must fit into one page. An image
     /// without layers gives none, and overlayfs needs one: use an empty directory then.
@@ -79,11 +79,11 @@ impl Image {
 pub struct ImageUser {
     /// The container's id.
     pub container: String,
-    /// Whether it runs.
+    /// Whether the container is running.
     pub running: bool,
 }
 
-/// One line of what `rmi` did.
+/// One line of the output of `rmi`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Removed {
     /// A name was removed.

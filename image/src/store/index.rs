@@ -1,7 +1,6 @@
 //! The image index (`index.json`): the stored images and their references. Does no I/O.
 //!
-//! The record of an image lists everything that must stay on disk for it, so that what can be collected
-//! is decided from this one document, without reading any blob.
+//! An image's record lists all the content that it needs, so garbage collection reads only the index and no blob.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,7 @@ use crate::reference::Reference;
 
 pub(crate) const INDEX_VERSION: u32 = 1;
 
-/// Every image and every name. A name here has a tag or a digest, never both.
+/// All images and references. A reference has a tag or a digest, never both.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Index {
     pub(crate) version: u32,
@@ -116,13 +115,14 @@ impl Index {
     /// Whether a registry has had the image in this tag's repository. Locally pinned digests do not count.
     pub(crate) fn is_from_registry(&self, tag: &Reference, id: &ImageId) -> bool {
         let is_pinned = |name: &Reference| self.images.get(id).is_some_and(|image| image.pinned.contains(name));
-        let mut digests = self.references.iter().filter(|(name, named)| *named == id && name.digest().is_some());
+        let mut digests = self.references.iter().filter(|(name, image_id)| *image_id == id && name.digest().is_some());
         digests.any(|(name, _)| name.name() == tag.name() && !is_pinned(name))
     }
 
     /// The names of an image: tags first, then digests.
     pub(crate) fn references_of_image(&self, id: &ImageId) -> Vec<Reference> {
-        let of_image = || self.references.iter().filter(|(_, named)| *named == id).map(|(reference, _)| reference);
+        let of_image =
+            || self.references.iter().filter(|(_, image_id)| *image_id == id).map(|(reference, _)| reference);
         let tags = of_image().filter(|reference| reference.digest().is_none());
         let digests = of_image().filter(|reference| reference.digest().is_some());
         tags.chain(digests).cloned().collect()
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn names_ids_and_beginnings_are_found() {
+    fn image_index_lookup_accepts_name_id_and_id_prefix() {
         let index = index();
         assert!(matches!(index.find_by_name_or_id("nginx"), Lookup::ByReference(found, _) if found == id("a")));
         assert!(
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_another_algorithm_is_found_too() {
+    fn image_index_lookup_finds_sha512_ids() {
         let long = ImageId(Digest::from_hex(&"ab".repeat(64)).unwrap());
         let mut index = index();
         index.images.insert(long, ImageRecord::default());
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_beginning_can_be_ambiguous() {
+    fn image_id_prefix_with_several_matches_is_ambiguous() {
         let mut index = Index::default();
         for count in 0..40 {
             index.images.insert(id(&count.to_string()), ImageRecord::default());
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_wins_over_an_id_that_begins_so() {
+    fn image_name_takes_precedence_over_id_prefix() {
         let mut index = index();
         let short = id("b").short();
         index.references.insert(short.parse().unwrap(), id("a"));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_survives_being_written_and_ignores_what_it_does_not_know() {
+    fn image_index_json_round_trips_and_ignores_unknown_fields() {
         let index = index();
         let json = serde_json::to_string(&index).unwrap();
         assert_eq!(serde_json::from_str::<Index>(&json).unwrap(), index);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_come_before_digests_and_repositories_are_counted() {
+    fn image_references_list_tags_first_and_detect_single_repository() {
         let mut index = index();
         let names = index.references_of_image(&id("a"));
         assert_eq!(names.len(), 3);

@@ -31,10 +31,10 @@ pub(crate) struct LayerRecord {
     pub(crate) size: u64,
     /// The compressed blob it was unpacked from.
     pub(crate) blob: Digest,
-    /// Its short name in `l/`.
+    /// The name of the layer's short symlink in `l/`.
     #[serde(default)]
     pub(crate) link: String,
-    /// The boot during which it was unpacked.
+    /// The boot ID at the time when the layer was unpacked.
     #[serde(default)]
     pub(crate) boot: String,
 }
@@ -65,7 +65,7 @@ impl ImageStore {
         self.layer_blob_digest(diff_id).is_some_and(|blob| self.blob_path(&blob).exists())
     }
 
-    /// The layers that were unpacked from blobs, by blob.
+    /// Maps the digests of compressed blobs to the layers that were unpacked from them.
     pub(crate) fn layers_by_blob(&self) -> Result<BTreeMap<Digest, Digest>, StoreError> {
         let layers = list_digest_named_entries(&self.layers_directory())?;
         let with_blob = |(_, diff_id): &(PathBuf, Digest)| Some((self.layer_blob_digest(diff_id)?, *diff_id));
@@ -135,15 +135,15 @@ impl ImageStore {
         let path = self.layers_directory().join(diff_id.hex()).join(RECORD);
         store(&path, &record, Durability::Whole)?;
         let mut index = self.read_index()?;
-        let made_here = index.images.values_mut().filter(|image| image.manifest.is_none());
-        for image in made_here.filter(|image| image.layers.contains(diff_id)) {
+        let local_images = index.images.values_mut().filter(|image| image.manifest.is_none());
+        for image in local_images.filter(|image| image.layers.contains(diff_id)) {
             image.blobs.remove(&old);
             image.blobs.insert(blob);
         }
         self.write_index(&index)
     }
 
-    /// Finds a short name that no other layer has, and makes its link.
+    /// Creates the layer's symlink under a short name that no other layer uses.
     fn allocate_short_link(&self, diff_id: &Digest) -> Result<String, StoreError> {
         let hex = diff_id.hex();
         for digits in LINK_DIGITS_MIN..=hex.len() {

@@ -27,7 +27,7 @@ pub(crate) struct GcRoots {
     pub(crate) layers: BTreeSet<Digest>,
 }
 
-/// A directory of this process; dropping it removes it.
+/// A temporary directory of this process, which is removed on drop.
 #[derive(Debug)]
 pub(crate) struct WorkDir {
     path: PathBuf,
@@ -35,7 +35,7 @@ pub(crate) struct WorkDir {
 }
 
 impl WorkDir {
-    /// Makes a work directory under `parent`. The caller holds the store's lock, shared or exclusive.
+    /// Creates a work directory under `parent`. The caller holds the store's lock, shared or exclusive.
     pub(crate) fn create(parent: &Path, holds: &GcRoots) -> Result<WorkDir, StoreError> {
         let path = tempfile::Builder::new()
             .prefix("")
@@ -79,7 +79,7 @@ pub struct Lease {
 
 /// Returns everything that running processes protect, and the directories left by dead ones.
 pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), StoreError> {
-    let (mut held, mut dead) = (GcRoots::default(), Vec::new());
+    let (mut protected, mut dead) = (GcRoots::default(), Vec::new());
     for entry in fs::read_dir(parent).during("list", parent)? {
         let path = entry.during("list", parent)?.path();
         let lock_path = path.join(LOCK);
@@ -89,11 +89,11 @@ pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), S
         }
         let Ok(json) = fs::read(path.join(HOLDS)) else { continue };
         let Ok(holds) = serde_json::from_slice::<GcRoots>(&json) else { continue };
-        held.images.extend(holds.images);
-        held.blobs.extend(holds.blobs);
-        held.layers.extend(holds.layers);
+        protected.images.extend(holds.images);
+        protected.blobs.extend(holds.blobs);
+        protected.layers.extend(holds.layers);
     }
-    Ok((held, dead))
+    Ok((protected, dead))
 }
 
 /// Removes a directory recursively; it is not an error if another process already did.

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Invariants:
-//! - A blob or layer appears by rename, complete and verified; what has its final name is good.
+//! - A blob or layer is renamed to its final name only when it is complete and verified.
 //! - An image is in index.json only once everything of it is in place, and on the disk.
 //! - Nothing is removed that index.json or a running process's work directory refers to.
 //! - No lock is held for long: unpacking and deleting trees happen outside of the store's lock.
@@ -63,7 +63,7 @@ pub struct ImageStore {
 }
 
 impl ImageStore {
-    /// Opens the store in a directory, making it if it is not there.
+    /// Opens the store in a directory, which is created if it is missing.
     ///
     /// # Errors
     /// If the directory cannot be made.
@@ -74,7 +74,7 @@ impl ImageStore {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).during("create directory", &path)?;
             }
         }
-        // mount(2) is given names relative to a directory of this path, from any working directory.
+        // The path must be absolute: mount(2) gets names relative to one of its subdirectories, whatever the caller's working directory is.
         let root = std::path::absolute(root).during("find", root)?;
         Ok(ImageStore { root })
     }
@@ -85,7 +85,7 @@ impl ImageStore {
         &self.root
     }
 
-    /// Finds an image by name, id, or the beginning of an id.
+    /// Finds an image by name, ID or ID prefix.
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::AmbiguousId`], or that the image is damaged.
@@ -149,7 +149,7 @@ impl ImageStore {
         Ok(images)
     }
 
-    /// Gives an image one more name, taking the name from whichever image had it.
+    /// Adds a tag to an image, and removes that tag from any other image.
     ///
     /// # Errors
     /// If there is no such image, or the new name has a digest.
@@ -235,7 +235,7 @@ impl ImageStore {
         self.write_index(&index)
     }
 
-    /// The tags that a repository has here, each with its image.
+    /// The local tags of a repository, each with its image.
     ///
     /// # Errors
     /// If the list of images cannot be read.
@@ -286,27 +286,27 @@ impl ImageStore {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
         let tags = index.references.iter().filter(|(name, _)| name.digest().is_none());
-        let own = tags.filter(|(tag, id)| !index.is_from_registry(tag, id));
-        Ok(own.filter_map(|(tag, id)| Some((tag.clone(), self.load_indexed_image(&index, id).ok()?))).collect())
+        let local_tags = tags.filter(|(tag, id)| !index.is_from_registry(tag, id));
+        Ok(local_tags.filter_map(|(tag, id)| Some((tag.clone(), self.load_indexed_image(&index, id).ok()?))).collect())
     }
 
     /// The repositories known to have held a blob of a local image.
     pub(crate) fn repositories_with_blob(&self, blob: &Digest) -> Result<Vec<Reference>, StoreError> {
         let _lock = self.lock_shared()?;
         let index = self.read_index()?;
-        let has = |id: &ImageId| index.images.get(id).is_some_and(|image| image.blobs.contains(blob));
+        let has_blob = |id: &ImageId| index.images.get(id).is_some_and(|image| image.blobs.contains(blob));
         // Pulled and pushed images have a digest reference.
-        let named = index.references.iter().filter(|(name, id)| name.digest().is_some() && has(id));
-        Ok(named.map(|(name, _)| name.clone()).collect())
+        let references = index.references.iter().filter(|(name, id)| name.digest().is_some() && has_blob(id));
+        Ok(references.map(|(name, _)| name.clone()).collect())
     }
 
-    /// The id under a name, without loading the image.
+    /// Returns the image ID of a reference, without loading the image.
     pub(crate) fn lookup_image_id(&self, reference: &Reference) -> Result<Option<ImageId>, StoreError> {
         let _lock = self.lock_shared()?;
         Ok(self.read_index()?.find_reference(reference).map(|(_, id)| id))
     }
 
-    /// Makes a work directory that protects nothing yet.
+    /// Creates a work directory that does not yet protect anything from garbage collection.
     pub(crate) fn create_work_dir(&self) -> Result<WorkDir, StoreError> {
         let _lock = self.lock_shared()?;
         WorkDir::create(&self.work_directory(), &GcRoots::default())

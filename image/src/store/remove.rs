@@ -29,7 +29,7 @@ struct Garbage {
 /// One removal under the store's lock.
 struct Removal<'a> {
     index: Index,
-    held: BTreeSet<ImageId>,
+    protected: BTreeSet<ImageId>,
     is_leased: &'a dyn Fn(&ImageId) -> bool,
     in_use: &'a dyn Fn(&ImageId) -> Vec<ImageUser>,
     force: bool,
@@ -39,8 +39,7 @@ struct Removal<'a> {
 impl ImageStore {
     /// Removes a name, and with its last name the image; or an image by id.
     ///
-    /// `in_use` tells which containers use an image. It is called while the store is locked, so it must
-    /// not call the store.
+    /// `in_use` returns the containers that use an image. It is called while the store is locked, so it must not call the store.
     ///
     /// # Errors
     /// If there is no such image, or it is in use in a way that `force` does not override.
@@ -67,14 +66,14 @@ impl ImageStore {
         self.prune_matching_images(all, &|_| true, in_use)
     }
 
-    /// As [`ImageStore::prune`], for those images only for which `is_meant` holds.
+    /// Like [`ImageStore::prune`], but only for the images that `is_selected` accepts.
     ///
     /// # Errors
     /// As [`ImageStore::prune`].
     pub fn prune_matching_images(
         &self,
         all: bool,
-        is_meant: &dyn Fn(&ImageId) -> bool,
+        is_selected: &dyn Fn(&ImageId) -> bool,
         in_use: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
         self.remove_and_collect_garbage(true, in_use, |_, removal| {
@@ -82,7 +81,7 @@ impl ImageStore {
             for id in ids {
                 let names = removal.index.references_of_image(&id);
                 let tagged = names.iter().any(|name| name.digest().is_none());
-                if (tagged && !all) || !is_meant(&id) {
+                if (tagged && !all) || !is_selected(&id) {
                     continue;
                 }
                 match removal.deletion_conflict(&id) {
@@ -139,25 +138,26 @@ impl ImageStore {
         decide: impl FnOnce(&ImageStore, &mut Removal<'_>) -> Result<(), StoreError>,
     ) -> Result<Vec<Removed>, StoreError> {
         let lock = self.lock_for_index_write()?;
-        let (held, dead) = lease::scan_work_dirs(&self.work_directory())?;
+        let (protected, dead) = lease::scan_work_dirs(&self.work_directory())?;
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
-        let held_images = held.images.clone();
-        let mut removal = Removal { index, held: held_images, is_leased: &is_leased, in_use, force, done: Vec::new() };
+        let protected_images = protected.images.clone();
+        let mut removal =
+            Removal { index, protected: protected_images, is_leased: &is_leased, in_use, force, done: Vec::new() };
         decide(self, &mut removal)?;
         self.write_index(&removal.index)?;
-        let rubbish = self.collect_garbage(&removal.index, &held, dead)?;
+        let garbage = self.collect_garbage(&removal.index, &protected, dead)?;
         drop(lock);
-        rubbish.delete();
+        garbage.delete();
         // On a full disk, there may have been no room to reserve for the next removal until now.
         if let Ok(metadata) = fs::metadata(self.index_path()) {
             reserve(&self.index_path(), usize::try_from(metadata.len()).unwrap_or_default());
         }
-        let layers = rubbish.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
+        let layers = garbage.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
         Ok(removal.done.into_iter().chain(layers).collect())
     }
 
-    /// Removes what dead processes left unfinished. Cheap if there is nothing.
+    /// Removes the work directories of dead processes. Cheap if there are none.
     pub(crate) fn remove_stale_work_dirs(&self) -> Result<(), StoreError> {
         let dead = {
             let _lock = self.lock_exclusive()?;
@@ -167,35 +167,35 @@ impl ImageStore {
     }
 
     /// Removes everything that neither an image nor a running process needs. The caller holds the store's lock.
-    fn collect_garbage(&self, index: &Index, held: &GcRoots, dead: Vec<PathBuf>) -> Result<Garbage, StoreError> {
-        let mut rubbish = Garbage { trees: dead, layers: Vec::new() };
+    fn collect_garbage(&self, index: &Index, protected: &GcRoots, dead: Vec<PathBuf>) -> Result<Garbage, StoreError> {
+        let mut garbage = Garbage { trees: dead, layers: Vec::new() };
         let layers: BTreeSet<Digest> =
-            index.images.values().flat_map(|record| &record.layers).chain(&held.layers).copied().collect();
+            index.images.values().flat_map(|record| &record.layers).chain(&protected.layers).copied().collect();
         let blobs: BTreeSet<Digest> = index
             .images
             .iter()
             .flat_map(|(id, record)| record.blobs.iter().chain([&id.0]))
-            .chain(&held.blobs)
+            .chain(&protected.blobs)
             .copied()
             .chain(layers.iter().filter_map(|layer| self.layer_blob_digest(layer)))
             .collect();
-        let kept =
+        let stored =
             ["blobs/sha256", "blobs/sha512"].map(|directory| list_digest_named_entries(&self.root.join(directory)));
-        for (path, digest) in kept.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
+        for (path, digest) in stored.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten() {
             if !blobs.contains(&digest) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
         }
-        self.collect_unused_layers(&layers, &mut rubbish)?;
+        self.collect_unused_layers(&layers, &mut garbage)?;
         for (path, _) in list_digest_named_entries(&self.locks_directory())? {
             if let Ok(Some(_lock)) = FileLock::attempt_existing(&path) {
                 fs::remove_file(&path).during("remove", &path)?;
             }
         }
-        Ok(rubbish)
+        Ok(garbage)
     }
 
-    fn collect_unused_layers(&self, needed: &BTreeSet<Digest>, rubbish: &mut Garbage) -> Result<(), StoreError> {
+    fn collect_unused_layers(&self, needed: &BTreeSet<Digest>, garbage: &mut Garbage) -> Result<(), StoreError> {
         let links = self.links_directory();
         for entry in fs::read_dir(&links).during("list", &links)? {
             let path = entry.during("list", &links)?.path();
@@ -211,7 +211,7 @@ impl ImageStore {
             // Move it to an unowned work directory, so that a kill leaves garbage rather than half a layer.
             let bin = tempfile::Builder::new().prefix("removed-").tempdir_in(self.work_directory());
             match bin.and_then(|bin| fs::rename(&path, bin.path().join("layer")).map(|()| bin.keep())) {
-                Ok(bin) => rubbish.trees.push(bin),
+                Ok(bin) => garbage.trees.push(bin),
                 // There is no room even for a directory. Without its record, the rest does not count as a layer.
                 Err(error) if is_disk_full(&error) => {
                     remove_file(&path.join(RECORD))?;
@@ -219,7 +219,7 @@ impl ImageStore {
                 }
                 Err(error) => return Err(error).during("remove", &path),
             }
-            rubbish.layers.push(digest);
+            garbage.layers.push(digest);
         }
         Ok(())
     }
@@ -242,7 +242,7 @@ impl Removal<'_> {
         if reference.digest().is_none() && !tag_remains {
             remaining.iter().filter(same_repository).for_each(|name| self.untag(name));
         }
-        // A conflict now leaves the image without a name, as docker does.
+        // As in Docker, a conflict at this point leaves the image untagged.
         if self.index.references_of_image(id).is_empty() && self.deletion_conflict(id).is_none() {
             self.delete(id);
         }
@@ -274,7 +274,7 @@ impl Removal<'_> {
         if let Some(user) = users.iter().find(|user| user.running) {
             return Some(StoreError::UsedByRunning { image, container: short_container_id(&user.container) });
         }
-        if self.held.contains(id) || (self.is_leased)(id) {
+        if self.protected.contains(id) || (self.is_leased)(id) {
             return Some(StoreError::Pinned { image });
         }
         let user = users.first()?;

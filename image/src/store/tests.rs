@@ -28,7 +28,7 @@ impl Fixture {
         diff_id
     }
 
-    /// Makes an image of the layers and gives it names.
+    /// Creates and tags an image with these layers.
     fn image(&self, layers: &[&str], names: &[&str]) -> ImageId {
         self.image_by(layers, names, ImageStore::commit_image)
     }
@@ -47,8 +47,9 @@ impl Fixture {
         let config = serde_json::to_vec(&config).unwrap();
         let digest = Digest::of(&config);
         let work = self.store.create_work_dir().unwrap();
-        let held = GcRoots { layers: diff_ids.iter().copied().collect(), blobs: [digest].into(), ..GcRoots::default() };
-        self.store.protect_from_gc(&work, &held).unwrap();
+        let protected =
+            GcRoots { layers: diff_ids.iter().copied().collect(), blobs: [digest].into(), ..GcRoots::default() };
+        self.store.protect_from_gc(&work, &protected).unwrap();
         for content in layers {
             self.layer(content);
         }
@@ -74,7 +75,7 @@ fn user(running: bool) -> impl Fn(&ImageId) -> Vec<ImageUser> {
 }
 
 #[test]
-fn an_image_is_here_before_the_disk_has_it() {
+fn unsynced_image_is_visible_only_in_the_same_boot() {
     let fixture = fixture();
     let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x", "y"]);
@@ -85,29 +86,31 @@ fn an_image_is_here_before_the_disk_has_it() {
     let id_of = |name: &str| store.resolve(name).map(|image| image.id).ok();
     assert_eq!((id_of("x"), id_of("y"), store.list().unwrap().len()), (Some(new), Some(old), 3));
 
-    // What another boot has left holds no longer, and neither does what no power cut leaves whole.
-    let whole = fs::read_to_string(&fresh).unwrap();
-    for lost in
-        [whole.replace(skep_common::procfs::boot_id().as_str(), "another"), whole[..50].to_owned(), String::new()]
-    {
+    // An unsynced index is ignored if it is from another boot, or was truncated by a power cut.
+    let index_json = fs::read_to_string(&fresh).unwrap();
+    for lost in [
+        index_json.replace(skep_common::procfs::boot_id().as_str(), "another"),
+        index_json[..50].to_owned(),
+        String::new(),
+    ] {
         fs::write(&fresh, lost).unwrap();
         assert_eq!((id_of("x"), store.list().unwrap().len()), (Some(old), 1));
     }
-    fs::write(&fresh, &whole).unwrap();
+    fs::write(&fresh, &index_json).unwrap();
     assert_eq!(id_of("x"), Some(new));
 
     store.make_durable().unwrap();
     assert!(!fresh.exists() && store.read_durable_index().unwrap().images.len() == 3);
     fixture.remove("z", false).unwrap();
-    // Who was killed before he could take it away has left it.
-    fs::write(&fresh, whole).unwrap();
+    // Simulate a process that was killed before it could delete the unsynced index.
+    fs::write(&fresh, index_json).unwrap();
     assert_eq!((id_of("x"), id_of("z")), (Some(new), None));
     store.make_durable().unwrap();
     assert_eq!(store.list().unwrap().len(), 2);
 }
 
 #[test]
-fn who_counts_on_an_image_waits_for_the_disk() {
+fn make_image_durable_syncs_only_for_an_unsynced_image() {
     let fixture = fixture();
     let (store, fresh) = (&fixture.store, fixture.store.unsynced_index_path());
     let old = fixture.image(&["a"], &["x"]);
@@ -119,20 +122,20 @@ fn who_counts_on_an_image_waits_for_the_disk() {
 }
 
 #[test]
-fn there_is_room_for_what_the_disk_need_not_have_yet() {
+fn unsynced_image_commit_reserves_disk_space_for_the_index() {
     let fixture = fixture();
     for number in 0..20 {
         let text = format!("image{number}");
         fixture.image_by(&[&text], &[&text], ImageStore::commit_image_without_sync);
     }
-    let room = 512
+    let reserved_bytes = 512
         * std::os::unix::fs::MetadataExt::blocks(&fs::metadata(fixture.store.root.join(".index.json.tmp")).unwrap());
     fixture.store.make_durable().unwrap();
-    assert!(fs::metadata(fixture.store.index_path()).unwrap().len() <= room);
+    assert!(fs::metadata(fixture.store.index_path()).unwrap().len() <= reserved_bytes);
 }
 
 #[test]
-fn what_is_removed_before_the_disk_has_it_is_gone() {
+fn unsynced_image_can_be_removed_with_its_layers() {
     let fixture = fixture();
     fixture.image_by(&["a"], &["x"], ImageStore::commit_image_without_sync);
     fixture.image(&["b"], &["y"]);
@@ -145,7 +148,7 @@ fn what_is_removed_before_the_disk_has_it_is_gone() {
 }
 
 #[test]
-fn it_is_known_when_a_registry_was_last_asked_for_an_image() {
+fn image_store_records_the_time_of_the_last_registry_check() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
     let time = Timestamp::from_second(1_000_000_000).unwrap();
@@ -156,7 +159,7 @@ fn it_is_known_when_a_registry_was_last_asked_for_an_image() {
 }
 
 #[test]
-fn a_layer_is_believed_while_it_cannot_have_been_lost() {
+fn unsynced_layer_from_another_boot_is_treated_as_missing() {
     let fixture = fixture();
     let layer = fixture.layer("a");
     assert!(fixture.store.has_layer(&layer).unwrap());
@@ -172,14 +175,14 @@ fn a_layer_is_believed_while_it_cannot_have_been_lost() {
     let id = fixture.image(&["a"], &["nginx"]);
     fs::write(&record, value.to_string()).unwrap();
     assert!(fixture.store.has_layer(&layer).unwrap());
-    // An image with a layer of which nothing is known says so; the others are listed.
+    // An image with an empty layer record reports the missing layer, and does not make the listing fail.
     fs::write(&record, "").unwrap();
     assert!(fixture.store.image(&id).unwrap_err().to_string().contains("is missing"));
     assert!(fixture.store.list().unwrap().is_empty());
 }
 
 #[test]
-fn an_image_is_found_by_name_digest_and_id() {
+fn image_resolves_by_name_digest_and_id() {
     let fixture = fixture();
     let digest = Digest::of(b"manifest");
     let id = fixture.image(&["a", "b"], &["nginx", &format!("nginx@{digest}")]);
@@ -198,7 +201,7 @@ fn an_image_is_found_by_name_digest_and_id() {
 }
 
 #[test]
-fn lowers_are_short_topmost_first_and_lead_to_the_layers() {
+fn overlay_lowerdirs_are_short_symlinks_with_the_top_layer_first() {
     let fixture = fixture();
     fixture.image(&["bottom", "top"], &["x"]);
     let image = fixture.store.resolve("x").unwrap();
@@ -214,18 +217,18 @@ fn lowers_are_short_topmost_first_and_lead_to_the_layers() {
 }
 
 #[test]
-fn a_link_that_another_layer_has_is_lengthened() {
+fn short_layer_link_is_lengthened_on_collision() {
     let fixture = fixture();
     let diff_id = Digest::of(b"mine");
-    let taken = fixture.store.links_directory().join(&diff_id.hex()[..12]);
-    std::os::unix::fs::symlink(format!("../layers/{}/diff", Digest::of(b"other").hex()), &taken).unwrap();
+    let colliding_link = fixture.store.links_directory().join(&diff_id.hex()[..12]);
+    std::os::unix::fs::symlink(format!("../layers/{}/diff", Digest::of(b"other").hex()), &colliding_link).unwrap();
     fixture.image(&["mine"], &["x"]);
     let (_, lowers) = fixture.store.resolve("x").unwrap().overlay_lowers();
     assert_eq!(lowers, [diff_id.hex()[..13].to_owned()]);
 }
 
 #[test]
-fn an_image_goes_from_a_full_disk() {
+fn image_removal_succeeds_on_a_full_disk() {
     let disk = tempfile::tempdir().unwrap();
     let (path, options) = (disk.path().to_owned(), Some("size=2m"));
     nix::mount::mount(Some("tmpfs"), &path, Some("tmpfs"), nix::mount::MsFlags::empty(), options).unwrap();
@@ -236,11 +239,11 @@ fn an_image_goes_from_a_full_disk() {
     while std::io::Write::write_all(&mut rest, &[1; 4096]).is_ok() {}
     let removed = ["first", "second"].map(|name| fixture.remove(name, false));
     nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH).unwrap();
-    assert!(removed.iter().all(|removed| removed.as_ref().is_ok_and(|told| told.len() == 3)), "{removed:?}");
+    assert!(removed.iter().all(|removed| removed.as_ref().is_ok_and(|lines| lines.len() == 3)), "{removed:?}");
 }
 
 #[test]
-fn removing_the_last_name_removes_image_and_layers_but_not_shared_ones() {
+fn removing_last_tag_deletes_image_and_unshared_layers() {
     let fixture = fixture();
     let digest = Digest::of(b"manifest");
     let first = fixture.image(&["shared", "own"], &["first", &format!("first@{digest}"), "first:2"]);
@@ -262,7 +265,7 @@ fn removing_the_last_name_removes_image_and_layers_but_not_shared_ones() {
 }
 
 #[test]
-fn an_image_in_several_repositories_is_removed_by_id_only_with_force() {
+fn removing_multi_repository_image_by_id_requires_force() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["one", "two"]);
     let error = fixture.remove(&id.short(), false).unwrap_err();
@@ -272,7 +275,7 @@ fn an_image_in_several_repositories_is_removed_by_id_only_with_force() {
 }
 
 #[test]
-fn an_image_in_use_is_refused_in_dockers_words() {
+fn removing_image_in_use_fails_with_docker_message() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
     let error = fixture.store.remove("x", false, &user(false)).unwrap_err().to_string();
@@ -291,7 +294,7 @@ fn an_image_in_use_is_refused_in_dockers_words() {
 }
 
 #[test]
-fn a_lease_keeps_the_image_until_it_is_dropped() {
+fn image_lease_prevents_deletion_until_dropped() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
     let (image, lease) = fixture.store.resolve_pinned("x").unwrap();
@@ -304,7 +307,7 @@ fn a_lease_keeps_the_image_until_it_is_dropped() {
 }
 
 #[test]
-fn what_a_dead_process_left_is_removed_and_what_a_living_one_holds_is_not() {
+fn image_gc_removes_stale_work_dirs_and_keeps_protected_layers() {
     let fixture = fixture();
     fixture.image(&["a"], &["x"]);
     let orphan = fixture.layer("orphan");
@@ -322,7 +325,7 @@ fn what_a_dead_process_left_is_removed_and_what_a_living_one_holds_is_not() {
 }
 
 #[test]
-fn prune_leaves_tagged_and_used_images() {
+fn image_prune_keeps_tagged_and_used_images() {
     let fixture = fixture();
     let dangling = fixture.image(&["a"], &[]);
     fixture.image(&["b"], &["x"]);
@@ -334,7 +337,7 @@ fn prune_leaves_tagged_and_used_images() {
 }
 
 #[test]
-fn a_tag_moves_to_the_image_it_is_given_to() {
+fn tagging_moves_an_existing_tag_to_the_new_image() {
     let fixture = fixture();
     fixture.image(&["a"], &["x"]);
     let second = fixture.image(&["b"], &["y"]);
@@ -345,7 +348,7 @@ fn a_tag_moves_to_the_image_it_is_given_to() {
 }
 
 #[test]
-fn damage_is_named_and_does_not_hide_other_images() {
+fn damaged_image_is_reported_and_other_images_are_still_listed() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
     fixture.image(&["b"], &["y"]);
@@ -359,7 +362,7 @@ fn damage_is_named_and_does_not_hide_other_images() {
 }
 
 #[test]
-fn bytes_do_not_take_the_place_of_others() {
+fn storing_a_blob_with_mismatched_digest_is_rejected() {
     let fixture = fixture();
     let id = fixture.image(&["a"], &["x"]);
     let work = fixture.store.create_work_dir().unwrap();
@@ -369,7 +372,7 @@ fn bytes_do_not_take_the_place_of_others() {
 }
 
 #[test]
-fn a_list_of_a_later_or_broken_format_is_refused_and_kept() {
+fn newer_or_malformed_image_index_is_rejected_and_not_overwritten() {
     let fixture = fixture();
     fs::write(fixture.store.index_path(), r#"{"version": 9, "images": 3}"#).unwrap();
     assert!(matches!(fixture.store.list(), Err(StoreError::NewerFormat { version: 9, .. })));
@@ -379,31 +382,31 @@ fn a_list_of_a_later_or_broken_format_is_refused_and_kept() {
 }
 
 #[test]
-fn concurrent_writers_lose_nothing() {
+fn concurrent_image_store_writers_lose_no_images() {
     let fixture = fixture();
     std::thread::scope(|scope| {
         for number in 0..8 {
             let fixture = &fixture;
             scope.spawn(move || {
-                for round in 0..4 {
-                    let keep = format!("keep{number}:{round}");
+                for iteration in 0..4 {
+                    let keep = format!("keep{number}:{iteration}");
                     fixture.image(&["shared", &keep], &[&keep]);
-                    let gone = format!("gone{number}:{round}");
-                    fixture.image(&["shared", &gone], &[&gone]);
-                    let _ = fixture.remove(&gone, false);
+                    let removed_tag = format!("gone{number}:{iteration}");
+                    fixture.image(&["shared", &removed_tag], &[&removed_tag]);
+                    let _ = fixture.remove(&removed_tag, false);
                 }
             });
         }
     });
     let images = fixture.store.list().unwrap();
-    let kept = images.iter().filter(|image| image.references[0].familiar_reference().starts_with("keep"));
-    assert_eq!(kept.count(), 32);
+    let remaining = images.iter().filter(|image| image.references[0].familiar_reference().starts_with("keep"));
+    assert_eq!(remaining.count(), 32);
 }
 
 #[test]
-fn what_a_layer_was_unpacked_from_stays_as_long_as_the_layer() {
+fn source_blob_is_retained_until_its_layer_is_removed() {
     let fixture = fixture();
-    // The image found the layer here: it lists another blob of the same content.
+    // The image reuses an existing layer, so it lists a different blob with the same content.
     fixture.image(&["a"], &["x"]);
     fixture.image(&["b"], &["y"]);
     let work = fixture.store.create_work_dir().unwrap();

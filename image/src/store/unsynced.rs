@@ -22,7 +22,7 @@ use crate::reference::Reference;
 /// Identifies a version of the image list: every change replaces a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexVersion {
-    settled: Option<FileStamp>,
+    durable: Option<FileStamp>,
     fresh: Option<FileStamp>,
 }
 
@@ -37,7 +37,7 @@ impl FileStamp {
     }
 }
 
-/// `fresh.json`
+/// The contents of `fresh.json`.
 #[derive(Debug, Serialize, Deserialize)]
 struct UnsyncedIndex {
     boot: String,
@@ -50,9 +50,9 @@ impl ImageStore {
     /// The current version of the image list; `None` if there is none or it cannot be determined.
     #[must_use]
     pub fn index_version(&self) -> Option<IndexVersion> {
-        let (settled, fresh) =
+        let (durable, fresh) =
             (FileStamp::from_path(&self.index_path()), FileStamp::from_path(&self.unsynced_index_path()));
-        (settled.is_some() || fresh.is_some()).then_some(IndexVersion { settled, fresh })
+        (durable.is_some() || fresh.is_some()).then_some(IndexVersion { durable, fresh })
     }
 
     /// Makes all images durable. Blocks until the disk has synced.
@@ -95,9 +95,9 @@ impl ImageStore {
             return self.commit_image(id, record, names);
         }
         let _lock = self.lock_exclusive()?;
-        let known = self.read_index()?.images.remove(id);
+        let existing = self.read_index()?.images.remove(id);
         let mut index = self.read_unsynced_index()?.unwrap_or_default();
-        index.images.extend(known.map(|known| (*id, known)));
+        index.images.extend(existing.map(|existing| (*id, existing)));
         index.insert_image(id, record, names);
         self.record_use(id);
         let fresh = UnsyncedIndex { boot, beside: FileStamp::from_path(&self.index_path()), index };
@@ -116,7 +116,7 @@ impl ImageStore {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).during("read", &path),
         };
-        // A power cut may have left anything.
+        // After a power cut, the file may contain garbage.
         let fresh = serde_json::from_slice::<UnsyncedIndex>(&bytes).ok();
         let holds = |fresh: &UnsyncedIndex| {
             !fresh.boot.is_empty()

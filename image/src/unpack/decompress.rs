@@ -17,7 +17,7 @@ const COMPRESSED_BUFFER_BYTES: usize = 128 << 10;
 
 type Chunk = Result<Vec<u8>, io::Error>;
 
-/// The sending end.
+/// The sending end of the channel of decompressed chunks.
 pub(crate) struct ChunkSender {
     full: SyncSender<Chunk>,
     empty: Receiver<Vec<u8>>,
@@ -42,11 +42,11 @@ pub(crate) fn chunk_channel() -> (ChunkSender, ChunkReader) {
 /// The result of decompressing a stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Decoded {
-    /// All of it was decompressed; this is its digest.
+    /// The whole layer was decompressed, and has this digest.
     Complete(Digest),
-    /// It was not compressed: the archive's digest is that of the stream.
+    /// The layer was not compressed, so the archive's digest is that of the stream.
     Plain,
-    /// The reader went away because it met an error.
+    /// The reader stopped after an error.
     Abandoned,
 }
 

@@ -13,7 +13,7 @@ pub enum UnpackError {
     /// An entry would be written outside of the layer.
     #[error("entry {entry:?} escapes the image root: {reason}")]
     Escape {
-        /// Its name in the archive.
+        /// The entry's name in the archive.
         entry: String,
         /// How the entry escapes.
         reason: String,
@@ -21,7 +21,7 @@ pub enum UnpackError {
     /// An entry is of a kind or shape that is refused.
     #[error("entry {entry:?} is refused: {reason}")]
     Refused {
-        /// Its name in the archive.
+        /// The entry's name in the archive.
         entry: String,
         /// Why the entry is rejected.
         reason: String,
@@ -35,17 +35,17 @@ pub enum UnpackError {
     /// The archive is larger than any image needs.
     #[error("the archive exceeds a limit: {reason}")]
     Limit {
-        /// Which limit.
+        /// The limit that was exceeded.
         reason: String,
     },
     /// An entry could not be written.
     #[error("cannot {operation} entry {entry:?}")]
     Write {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         operation: &'static str,
-        /// Its name in the archive.
+        /// The entry's name in the archive.
         entry: String,
-        /// Why it failed.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -62,10 +62,10 @@ pub enum UnpackError {
     /// The compressed stream cannot be read.
     #[error("cannot decompress it")]
     Decompress(#[source] io::Error),
-    /// It is compressed in a way that is not supported.
+    /// The compression format is not supported.
     #[error("it is compressed with {method}, which is not supported (gzip and zstd are)")]
     Compression {
-        /// The method.
+        /// The compression format.
         method: &'static str,
     },
 }

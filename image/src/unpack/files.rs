@@ -23,7 +23,7 @@ pub(crate) struct ListedFile {
     pub(crate) name: String,
     /// The target, if it is a link.
     pub(crate) target: Option<String>,
-    /// In bytes.
+    /// The file's size in bytes.
     pub(crate) size: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of unpacking: what archives may do, and what they may not.
+//! Tests of layer unpacking with valid and malicious archives.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::fs;
@@ -55,13 +55,13 @@ fn check_escape(builder: Builder, entry: &str) {
 }
 
 #[track_caller]
-fn check_refused(builder: Builder, words: &str) {
+fn check_refused(builder: Builder, message: &str) {
     let error = unpack_bytes(&builder.end()).result.unwrap_err().to_string();
-    assert!(error.contains(words), "{error}");
+    assert!(error.contains(message), "{error}");
 }
 
 #[test]
-fn files_directories_and_links_are_made_with_their_attributes() {
+fn layer_unpack_creates_files_directories_and_links_with_attributes() {
     let mut setuid = Builder::header(EntryType::Regular, "bin/su", 4);
     setuid.set_mode(0o4755);
     setuid.set_uid(3);
@@ -89,9 +89,9 @@ fn files_directories_and_links_are_made_with_their_attributes() {
 }
 
 #[test]
-fn the_umask_has_no_say() {
+fn layer_unpack_ignores_the_umask() {
     let thread = std::thread::spawn(|| {
-        // A umask of its own: the other tests go on.
+        // Unshare the umask, so that concurrent tests are not affected.
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS).unwrap();
         nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
         let archive = Builder::default().file("deep/er/implied", "x").directory("listed/", 0o755);
@@ -102,7 +102,7 @@ fn the_umask_has_no_say() {
 }
 
 #[test]
-fn devices_and_fifos_are_made() {
+fn layer_unpack_creates_devices_and_fifos() {
     let mut null = Builder::header(EntryType::Char, "dev/null", 0);
     null.set_mode(0o666);
     null.set_device_major(1).unwrap();
@@ -120,7 +120,7 @@ fn devices_and_fifos_are_made() {
 }
 
 #[test]
-fn whiteouts_become_what_overlayfs_understands() {
+fn layer_whiteouts_are_converted_to_overlayfs_format() {
     let archive = Builder::default()
         .file("a/.wh.gone", "")
         .file("b/.wh..wh..opq", "")
@@ -134,8 +134,8 @@ fn whiteouts_become_what_overlayfs_understands() {
         .directory(".wh..wh.plnk/", 0o700)
         .file(".wh..wh.plnk/1.2", "");
     let unpacked = unpack_bytes(&archive.end()).ok();
-    let gone = fs::symlink_metadata(unpacked.path("a/gone")).unwrap();
-    assert!(gone.file_type().is_char_device() && gone.rdev() == 0);
+    let whiteout = fs::symlink_metadata(unpacked.path("a/gone")).unwrap();
+    assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
     for opaque in ["b", "d/both", "e/later"] {
         let mut value = [0; 8];
         let length = rustix::fs::getxattr(unpacked.path(opaque), "trusted.overlay.opaque", &mut value).unwrap();
@@ -146,7 +146,7 @@ fn whiteouts_become_what_overlayfs_understands() {
 }
 
 #[test]
-fn extended_attributes_are_kept_if_they_are_the_containers_business() {
+fn layer_unpack_keeps_capabilities_and_drops_overlay_and_selinux_xattrs() {
     let capability = b"\x01\x00\x00\x02\x00\x0a\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00";
     let archive = Builder::default()
         .pax(&[
@@ -187,7 +187,7 @@ fn long_names_are_read_from_gnu_and_pax_headers() {
 }
 
 #[test]
-fn sparse_files_keep_their_holes() {
+fn layer_unpack_preserves_holes_of_gnu_sparse_files() {
     let mut header = Builder::header(EntryType::GNUSparse, "sparse", 6);
     let gnu = header.as_gnu_mut().unwrap();
     gnu.set_real_size(1 << 30);
@@ -273,7 +273,7 @@ fn hostile_sparse_files_are_refused() {
 }
 
 #[test]
-fn links_to_what_aufs_kept_apart_are_files() {
+fn hard_links_into_aufs_plnk_directory_unpack_as_files() {
     let archive = Builder::default()
         .directory(".wh..wh.plnk/", 0o700)
         .file(".wh..wh.plnk/12.34", "content")
@@ -287,7 +287,7 @@ fn links_to_what_aufs_kept_apart_are_files() {
 }
 
 #[test]
-fn later_entries_replace_earlier_ones() {
+fn later_layer_entries_replace_earlier_ones_at_the_same_path() {
     let archive = Builder::default()
         .file("x/deep/file", "1")
         .file("x", "now a file")
@@ -304,7 +304,7 @@ fn later_entries_replace_earlier_ones() {
 }
 
 #[test]
-fn links_that_stay_inside_are_followed() {
+fn layer_unpack_follows_symlinks_within_the_root() {
     let archive = Builder::default()
         .directory("usr/lib/", 0o755)
         .symlink("lib", "usr/lib")
@@ -319,7 +319,7 @@ fn links_that_stay_inside_are_followed() {
 }
 
 #[test]
-fn names_that_lead_above_the_root_are_refused() {
+fn layer_entry_paths_above_the_root_are_rejected() {
     check_escape(Builder::default().file("../outside", "x"), "../outside");
     check_escape(Builder::default().file("../../etc/passwd", "x"), "../../etc/passwd");
     check_escape(Builder::default().file("a/../../outside", "x"), "a/../../outside");
@@ -334,12 +334,12 @@ fn names_that_lead_above_the_root_are_refused() {
 }
 
 #[test]
-fn links_out_of_the_root_are_not_written_through() {
+fn layer_unpack_never_writes_through_escaping_symlinks() {
     check_escape(Builder::default().symlink("evil", "../").file("evil/outside", "x"), "evil/outside");
     check_escape(Builder::default().symlink("a", "b").symlink("b", "a").file("a/x", "x"), "a/x");
     check_escape(Builder::default().symlink("e", "/../etc").directory("e/new/", 0o777), "e/new/");
     check_escape(Builder::default().symlink("e", "..").file("e/.wh.outside", ""), "e/.wh.outside");
-    // The root that an absolute link begins at is the layer's own.
+    // Absolute symlinks resolve from the layer's root.
     let archive = Builder::default()
         .symlink("var/run", "/run")
         .symlink("here", "/var/run/")
@@ -351,7 +351,7 @@ fn links_out_of_the_root_are_not_written_through() {
     assert_eq!((unpacked.text("run/pid"), unpacked.text("second")), ("1".to_owned(), "1".to_owned()));
     assert_eq!(fs::metadata(unpacked.path("run/deep")).unwrap().mode() & 0o7777, 0o711);
     assert_eq!(fs::read_link(unpacked.path("var/run")).unwrap(), Path::new("/run"));
-    // A link as the last step is replaced, not followed.
+    // A symlink in the last path component is replaced, not followed.
     let archive = Builder::default().symlink("evil", "../outside").file("evil", "inside");
     assert_eq!(unpack_bytes(&archive.end()).ok().text("evil"), "inside");
     let archive = Builder::default().symlink("evil", "../").directory("evil/", 0o777);
@@ -359,19 +359,19 @@ fn links_out_of_the_root_are_not_written_through() {
 }
 
 #[test]
-fn hard_links_out_of_the_root_are_refused() {
+fn layer_hard_links_outside_the_root_are_rejected() {
     check_escape(Builder::default().hard_link("x", "../outside"), "x");
     check_escape(Builder::default().hard_link("x", "/etc/passwd"), "x");
     check_escape(Builder::default().symlink("e", "/etc").hard_link("x", "e/passwd"), "x");
     check_escape(Builder::default().symlink("e", "..").hard_link("x", "e/outside"), "x");
     check_refused(Builder::default().directory("d/", 0o755).hard_link("x", "d"), "is a directory");
-    // A hard link to a link is a link, and opens nothing.
+    // A hard link to a symlink is another symlink, and gives no access to its target.
     let archive = Builder::default().symlink("s", "../outside").hard_link("h", "s").file("h", "inside");
     assert_eq!(unpack_bytes(&archive.end()).ok().text("h"), "inside");
 }
 
 #[test]
-fn excess_is_refused() {
+fn layer_entries_that_exceed_limits_are_rejected() {
     let deep = "d/".repeat(2000);
     check_escape(
         Builder::default().gnu_long(EntryType::GNULongName, &deep).file("x", ""),
@@ -400,7 +400,7 @@ fn excess_is_refused() {
 }
 
 #[test]
-fn archives_that_readers_read_differently_are_refused() {
+fn ambiguous_tar_extension_headers_are_rejected() {
     let name = |text| Builder::default().gnu_long(EntryType::GNULongName, text);
     check_refused(name("a").gnu_long(EntryType::GNULongName, "b").file("c", ""), "two extension headers");
     check_refused(name("a").pax(&[("path", b"b")]).file("c", ""), "two names");
@@ -408,7 +408,7 @@ fn archives_that_readers_read_differently_are_refused() {
     check_refused(Builder::default().pax(&[("size", b"1x")]).file("a", ""), "malformed");
     check_refused(Builder::default().pax(&[("GNU.sparse.major", b"1")]).file("a", ""), "version of a sparse file");
     check_refused(Builder::default().raw(Builder::header(EntryType::new(b'V'), "v", 0), b""), "type 'V' is unknown");
-    // The size in a PAX header counts: what it covers is data, though it looks like an entry.
+    // The PAX size takes precedence: the bytes that it covers are data, even if they look like an entry.
     let inner = Builder::default().file("smuggled", "x").0;
     let size = inner.len().to_string();
     let outer =
@@ -420,7 +420,7 @@ fn archives_that_readers_read_differently_are_refused() {
 }
 
 #[test]
-fn damaged_archives_are_refused() {
+fn truncated_or_corrupt_layer_archives_are_rejected() {
     let archive = Builder::default().file("a", &"x".repeat(2000)).end();
     for length in [1, 511, 513, 1500] {
         let error = unpack_bytes(&archive[..length]).result.unwrap_err();
@@ -457,7 +457,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn compression_is_recognised_by_content() {
+fn layer_compression_is_detected_from_content() {
     let plain: Vec<u8> = (0..3_000_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
     let digest = Digest::of(&plain);
     let mut two_members = gzip(&plain[..1000]);
@@ -472,20 +472,20 @@ fn compression_is_recognised_by_content() {
     }
     assert!(matches!(decode_all(b"BZh91AY").0, Err(UnpackError::Compression { method: "bzip2" })));
     assert!(matches!(decode_all(b"\xfd7zXZ\0x").0, Err(UnpackError::Compression { method: "xz" })));
-    let whole = gzip(&plain);
-    assert!(matches!(decode_all(&whole[..whole.len() / 2]).0, Err(UnpackError::Decompress(_))));
+    let full_gzip = gzip(&plain);
+    assert!(matches!(decode_all(&full_gzip[..full_gzip.len() / 2]).0, Err(UnpackError::Decompress(_))));
     assert_eq!(decode_all(b"").0.unwrap(), Decoded::Plain);
 }
 
 #[test]
-fn a_reader_that_gives_up_stops_the_decompression() {
+fn layer_decompression_stops_when_the_reader_is_dropped() {
     let bomb = gzip(&vec![0; 64 << 20]);
     let (sender, reader) = chunk_channel();
     drop(reader);
     assert_eq!(decompress_into_channel(bomb.as_slice(), &sender, false).unwrap(), Decoded::Abandoned);
 }
 
-/// One step of a random archive.
+/// Generates one entry of a random archive.
 fn any_entry() -> impl Strategy<Value = (u8, String, String)> {
     let step =
         prop_oneof!["[ab]", Just("..".to_owned()), Just(".".to_owned()), Just(".wh.a".to_owned()), Just(String::new())];
@@ -496,7 +496,7 @@ fn any_entry() -> impl Strategy<Value = (u8, String, String)> {
 
 proptest! {
     #[test]
-    fn no_archive_reaches_outside(entries in prop::collection::vec(any_entry(), 1..12)) {
+    fn no_archive_writes_outside_the_layer_root(entries in prop::collection::vec(any_entry(), 1..12)) {
         let mut builder = Builder::default();
         for (kind, path, target) in entries {
             builder = match kind {
@@ -507,12 +507,12 @@ proptest! {
                 _ => builder.raw(Builder::header(EntryType::Fifo, &path, 0), b""),
             };
         }
-        // Whether accepted or refused: the helper asserts that nothing beside the root changed.
+        // Whether or not the archive is accepted, the helper asserts that nothing outside the root changed.
         unpack_bytes(&builder.end());
     }
 
     #[test]
-    fn no_bytes_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..2048), valid in any::<bool>()) {
+    fn no_bytes_make_layer_unpacking_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..2048), valid in any::<bool>()) {
         if valid && bytes.len() >= 512 {
             let sum: u32 = bytes[..148].iter().chain(&bytes[156..512]).map(|b| u32::from(*b)).sum::<u32>() + 256;
             bytes[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());

@@ -192,7 +192,7 @@ impl Writer {
         }
         let hidden = &name[WHITEOUT_PREFIX.len()..];
         if hidden.starts_with(WHITEOUT_PREFIX) {
-            // Bookkeeping of aufs, which means nothing here.
+            // Ignore aufs metadata entries.
             return Ok(());
         }
         if hidden.is_empty() || hidden == b"." || hidden == b".." {
@@ -201,7 +201,7 @@ impl Writer {
         let parent = self.walk_to_parent_directory(entry, parents)?;
         match fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0) {
             Ok(()) => Ok(()),
-            // The layer has a new one in its place, which hides the old anyway, unless both are directories.
+            // This layer has a new entry of that name, which hides the old one anyway, unless both are directories.
             Err(Errno::EXIST) => match open_directory(parent, hidden) {
                 Ok(directory) => mark_directory_opaque(directory.as_fd(), entry, opaque),
                 Err(_) => Ok(()),
@@ -254,8 +254,8 @@ impl Writer {
             None => self.copy_file_data(archive, entry, &file, entry.size)?,
             Some(runs) => {
                 for (offset, length) in runs {
-                    let sought = fs::seek(&file, fs::SeekFrom::Start(*offset));
-                    sought.map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
+                    let seek_result = fs::seek(&file, fs::SeekFrom::Start(*offset));
+                    seek_result.map_err(|errno| self.write_or_disk_full_error("write", entry, errno))?;
                     self.copy_file_data(archive, entry, &file, *length)?;
                 }
                 fs::ftruncate(&file, entry.size)
@@ -354,9 +354,9 @@ impl Writer {
             return Err(rejected_entry_error(&entry.path, "its target is empty, too long, or contains a zero byte"));
         }
         let parent = self.walk_to_parent_directory(entry, parents)?;
-        let made = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
+        let created = create_or_replace(parent, name, || fs::symlinkat(entry.link.as_slice(), parent, name))
             .and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno));
-        made.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
+        created.map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
     fn write_special_file(&mut self, entry: &Entry, parents: &[&[u8]], name: &[u8]) -> Result<(), UnpackError> {
@@ -368,13 +368,14 @@ impl Writer {
             _ => FileType::Fifo,
         };
         let device = fs::makedev(entry.device.0.unwrap_or(0), entry.device.1.unwrap_or(0));
-        let made = create_or_replace(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
-        if made == Err(Errno::PERM) && kind != FileType::Fifo {
-            // In a user namespace devices cannot be made; images carry them without needing them.
+        let created = create_or_replace(parent, name, || fs::mknodat(parent, name, kind, Mode::empty(), device));
+        if created == Err(Errno::PERM) && kind != FileType::Fifo {
+            // Device nodes cannot be created in a user namespace, and images that contain them do not need them.
             tracing::debug!(entry = %display_name(&entry.path), "skipping device node: not permitted");
             return Ok(());
         }
-        made.and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno))
+        created
+            .and_then(|()| changes.apply(Target::PrivateEntry(parent, name)).map_err(|error| error.errno))
             .map_err(|errno| self.write_or_disk_full_error("create", entry, errno))
     }
 
@@ -395,7 +396,7 @@ impl Writer {
                     })?
                 }
                 Err(error @ ResolveError::Io(_)) => return Err(walk_error(&path, error)),
-                // A later entry of the archive took its place.
+                // A later archive entry replaced this directory.
                 Err(_) => {}
             }
         }
@@ -419,14 +420,18 @@ fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
     ))
 }
 
-/// Runs `make`; if the name exists, removes that entry and tries again.
-fn create_or_replace<T>(parent: BorrowedFd<'_>, name: &[u8], make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
-    match make() {
+/// Runs `create`; if the name exists, removes that entry and tries again.
+fn create_or_replace<T>(
+    parent: BorrowedFd<'_>,
+    name: &[u8],
+    create: impl Fn() -> Result<T, Errno>,
+) -> Result<T, Errno> {
+    match create() {
         Err(Errno::EXIST) => {
             remove_entry_recursively(parent, name)?;
-            make()
+            create()
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -437,16 +442,16 @@ fn open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Errno>
 
 /// Creates or opens a directory. Also returns whether it replaces a whiteout, in which case it must be opaque.
 fn create_or_open_directory(parent: BorrowedFd<'_>, name: &[u8]) -> Result<(OwnedFd, bool), Errno> {
-    let make = || fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
+    let mkdir = || fs::mkdirat(parent, name, Mode::from_raw_mode(0o700));
     let mut opaque = false;
-    match make() {
+    match mkdir() {
         Ok(()) => {}
         Err(Errno::EXIST) => match open_directory(parent, name) {
             Ok(directory) => return Ok((directory, false)),
             Err(_) => {
                 opaque = is_whiteout(parent, name);
                 remove_entry_recursively(parent, name)?;
-                make()?;
+                mkdir()?;
             }
         },
         Err(errno) => return Err(errno),
@@ -471,7 +476,7 @@ fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result
     let allowed = entry.xattrs.iter().filter(|(name, _)| is_allowed_xattr(name));
     let changes = Changes {
         xattrs: allowed.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
-        // Not every file system has every attribute, and images are usable without.
+        // Not every file system supports every xattr, and images work without them.
         ignored_xattr_errors: &[Errno::OPNOTSUPP, Errno::PERM],
         ..metadata_changes(entry, owners)?
     };
@@ -489,8 +494,9 @@ fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result
 /// Which extended attributes an image may set. The others affect the host, not the container: `trusted.overlay.*` would
 /// expose other host directories, and labels are set at mount time.
 fn is_allowed_xattr(name: &[u8]) -> bool {
-    let kept = name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");
-    kept && !name.starts_with(b"user.overlay.") && !name.contains(&0)
+    let is_listed =
+        name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");
+    is_listed && !name.starts_with(b"user.overlay.") && !name.contains(&0)
 }
 
 /// Sets both times, clamped to the range that file systems can store.

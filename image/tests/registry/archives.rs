@@ -45,7 +45,7 @@ fn document(archive: &[u8], name: &str) -> Value {
     serde_json::from_slice(&found.unwrap().1).unwrap()
 }
 
-/// What `docker save` wrote before version 25: a layer that comes again is a link.
+/// The format of `docker save` before version 25, in which a repeated layer is a link.
 fn old_archive(architecture: &str) -> Vec<u8> {
     let (lower, upper) = (archive(&[("etc/file", Some(b"old"))]), archive(&[("etc/.wh.file", Some(b""))]));
     let config = config(&[&lower, &upper, &lower], architecture);
@@ -73,7 +73,7 @@ fn old_archive(architecture: &str) -> Vec<u8> {
 }
 
 #[test]
-fn dockers_old_archive_is_loaded_compressed_or_not() {
+fn legacy_docker_archive_loads_plain_gzip_or_zstd() {
     let archive = old_archive("amd64");
     for bytes in [archive.clone(), gzip(&archive), zstd::stream::encode_all(archive.as_slice(), 1).unwrap()] {
         let store = store();
@@ -88,7 +88,7 @@ fn dockers_old_archive_is_loaded_compressed_or_not() {
 }
 
 #[test]
-fn an_image_survives_being_saved_and_loaded() {
+fn image_round_trips_through_save_and_load() {
     let (one, other) = (store(), store());
     let id = read(&one, &old_archive("amd64")).unwrap()[0].id;
     let archive = saved(&one.store, &["team/app", &id.to_string()]);
@@ -112,7 +112,7 @@ fn an_image_survives_being_saved_and_loaded() {
 }
 
 #[test]
-fn an_archive_that_was_lost_is_taken_again() {
+fn loading_image_again_restores_missing_layer_blobs() {
     let store = store();
     let archive = old_archive("amd64");
     read(&store, &archive).unwrap();
@@ -131,7 +131,7 @@ fn an_archive_that_was_lost_is_taken_again() {
 }
 
 #[test]
-fn a_name_is_taken_from_the_image_that_had_it() {
+fn load_moves_tags_from_previous_image() {
     let store = store();
     let first = read(&store, &old_archive("arm64")).unwrap();
     let second = read(&store, &old_archive("amd64")).unwrap();
@@ -145,16 +145,16 @@ fn a_name_is_taken_from_the_image_that_had_it() {
 }
 
 #[test]
-fn an_archive_gives_no_name_that_is_not_wanted() {
+fn load_applies_only_allowed_tags() {
     let store = store();
-    let wanted: [Reference; 1] = ["team/app:1".parse().unwrap()];
-    let loaded = load(&store.store, old_archive("amd64").as_slice(), None, Some(&wanted), &NoProgress).unwrap();
-    assert_eq!(loaded[0].names, wanted);
+    let allowed: [Reference; 1] = ["team/app:1".parse().unwrap()];
+    let loaded = load(&store.store, old_archive("amd64").as_slice(), None, Some(&allowed), &NoProgress).unwrap();
+    assert_eq!(loaded[0].names, allowed);
     assert!(store.store.resolve("team/app:1").is_ok() && store.store.resolve("other:2").is_err());
 }
 
 #[tokio::test]
-async fn a_pulled_image_keeps_its_manifest_and_what_is_here_is_not_unpacked_again() {
+async fn save_keeps_pulled_manifest_and_reload_skips_existing_layers() {
     let registry = Registry::start().await;
     let digest = registry.image(&[layer("a", &noise(3_000_000, 1)), layer("b", b"b")], &["latest"]);
     let (one, other) = (store(), store());
@@ -166,13 +166,13 @@ async fn a_pulled_image_keeps_its_manifest_and_what_is_here_is_not_unpacked_agai
     load(&other.store, archive.as_slice(), None, None, &recorder).unwrap();
     assert!(recorder.events().iter().any(|event| matches!(event, LayerEvent::Loading { current: 1.., .. })));
     assert_eq!(other.store.resolve(&reference.familiar_reference()).unwrap().manifest, Some(digest));
-    let again = Recorder::default();
-    load(&other.store, archive.as_slice(), None, None, &again).unwrap();
-    assert_eq!(again.events(), []);
+    let second_load = Recorder::default();
+    load(&other.store, archive.as_slice(), None, None, &second_load).unwrap();
+    assert_eq!(second_load.events(), []);
 }
 
 #[tokio::test]
-async fn a_layer_that_came_with_another_image_is_saved_as_that_had_it() {
+async fn shared_layer_is_saved_with_blob_of_first_pulled_image() {
     let registry = Registry::start().await;
     let (plain, compressed) = layer("a", b"a");
     let other_blob = zstd::stream::encode_all(plain.as_slice(), 3).unwrap();
@@ -227,15 +227,15 @@ fn layout_of_two(names_outside: bool) -> Vec<u8> {
 }
 
 #[test]
-fn of_several_platforms_the_wanted_one_is_loaded() {
+fn load_selects_requested_platform_from_multi_platform_layout() {
     for names_outside in [true, false] {
         let bytes = layout_of_two(names_outside);
         let store = store();
-        for wanted in ["amd64", "arm64"] {
-            let platform = format!("linux/{wanted}").parse().unwrap();
+        for architecture in ["amd64", "arm64"] {
+            let platform = format!("linux/{architecture}").parse().unwrap();
             let loaded = load(&store.store, bytes.as_slice(), Some(&platform), None, &NoProgress).unwrap();
             assert_eq!(loaded.len(), 1);
-            assert_eq!(store.store.resolve("localhost/multi:1").unwrap().architecture, wanted);
+            assert_eq!(store.store.resolve("localhost/multi:1").unwrap().architecture, architecture);
         }
         let other = "linux/s390x".parse().unwrap();
         let error = load(&store.store, bytes.as_slice(), Some(&other), None, &NoProgress).unwrap_err().to_string();
@@ -244,7 +244,7 @@ fn of_several_platforms_the_wanted_one_is_loaded() {
 }
 
 #[test]
-fn a_layout_in_a_directory_is_loaded_as_its_archive_would_be() {
+fn oci_layout_directory_loads_like_archive() {
     let directory = tempfile::tempdir().unwrap();
     tar::Archive::new(layout_of_two(true).as_slice()).unpack(directory.path()).unwrap();
     std::fs::write(directory.path().join("blobs/sha256/not a digest"), "x").unwrap();
@@ -255,17 +255,17 @@ fn a_layout_in_a_directory_is_loaded_as_its_archive_would_be() {
 }
 
 #[track_caller]
-fn refused(archive: &[u8], words: &str) {
+fn refused(archive: &[u8], expected: &str) {
     let store = store();
     let error = read(&store, archive).unwrap_err();
-    assert!(error.contains(words), "{error}");
+    assert!(error.contains(expected), "{error}");
     store.store.prune(true, &|_| Vec::new()).unwrap();
     store.assert_untouched();
     assert_eq!(store.count("blobs/sha256"), 0);
 }
 
 #[test]
-fn damaged_and_hostile_archives_are_refused() {
+fn load_rejects_corrupt_and_hostile_archives() {
     let good = old_archive("amd64");
     refused(&good[..good.len() / 2], "cannot read the archive");
     refused(b"", "it has neither an index.json nor a manifest.json");
@@ -275,27 +275,27 @@ fn damaged_and_hostile_archives_are_refused() {
     refused(&raw_archive(&[(tar::EntryType::Char, "manifest.json", "")]), "it is not a regular file");
     refused(&raw_archive(&[(tar::EntryType::Symlink, "manifest.json", "/etc/passwd")]), "etc/passwd is missing");
     refused(&archive(&[("manifest.json", Some(b"[{}]"))]), "manifest.json is malformed");
-    // As much as is kept of documents; their names are too much.
+    // The documents alone reach the size limit, so their names exceed it.
     let document = vec![b'x'; 8 << 20];
     let documents = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|name| (name, Some(document.as_slice())));
     refused(&archive(&documents), "its documents and names have more than");
 
     let escape = raw_archive(&[(tar::EntryType::Symlink, "out", ".."), (tar::EntryType::Regular, "out/x", "")]);
     let plain = archive(&[("a", Some(b"a"))]);
-    let with = |layer: &[u8], config: &[u8], layers: Value| {
+    let archive_with = |layer: &[u8], config: &[u8], layers: Value| {
         let manifest = json!([{"Config": "c.json", "RepoTags": ["a:1"], "Layers": layers}]).to_string();
         archive(&[("l.tar", Some(layer)), ("c.json", Some(config)), ("manifest.json", Some(manifest.as_bytes()))])
     };
-    refused(&with(&escape, &config(&[&escape], "amd64"), json!(["l.tar"])), "layer l.tar: entry \"out/x\"");
+    refused(&archive_with(&escape, &config(&[&escape], "amd64"), json!(["l.tar"])), "layer l.tar: entry \"out/x\"");
     refused(
-        &with(&plain, &config(&[b"other"], "amd64"), json!(["l.tar"])),
+        &archive_with(&plain, &config(&[b"other"], "amd64"), json!(["l.tar"])),
         "is not what the image's configuration says",
     );
-    refused(&with(&plain, &config(&[&plain], "amd64"), json!(["m.tar"])), "m.tar is missing");
-    refused(&with(&plain, &config(&[&plain], "amd64"), json!([])), "lists 0 layers and its configuration 1");
-    refused(&with(&plain, b"{}", json!(["l.tar"])), "malformed");
+    refused(&archive_with(&plain, &config(&[&plain], "amd64"), json!(["m.tar"])), "m.tar is missing");
+    refused(&archive_with(&plain, &config(&[&plain], "amd64"), json!([])), "lists 0 layers and its configuration 1");
+    refused(&archive_with(&plain, b"{}", json!(["l.tar"])), "malformed");
 
-    // A layout whose blobs are not what their names say: first a layer, then a manifest.
+    // A layout whose blobs do not match their digests: first a layer, then a manifest.
     let layout = layout_of_two(true);
     for wrong in ["layer", "manifest"] {
         let changed: Vec<(String, Vec<u8>)> = files(&layout)
@@ -314,7 +314,7 @@ fn damaged_and_hostile_archives_are_refused() {
     }
 }
 
-/// A layout whose blobs are links to files beside them. The one called `wrong` is linked from another blob's place.
+/// A layout whose blobs are links to sibling files. The file called `wrong` is linked from another blob's path.
 fn layout_of_links(wrong: &str, other: &Digest) -> Vec<u8> {
     let plain = archive(&[("a", Some(b"a"))]);
     let mut builder = tar::Builder::new(Vec::new());
@@ -327,8 +327,8 @@ fn layout_of_links(wrong: &str, other: &Digest) -> Vec<u8> {
         let mut link = tar::Header::new_gnu();
         link.set_entry_type(tar::EntryType::Symlink);
         link.set_size(0);
-        let place = format!("blobs/sha256/{}", digest.hex());
-        builder.append_link(&mut link, place, format!("../../{name}")).unwrap();
+        let blob_path = format!("blobs/sha256/{}", digest.hex());
+        builder.append_link(&mut link, blob_path, format!("../../{name}")).unwrap();
         json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
     };
     let manifest = json!({"schemaVersion": 2, "config": add("config", &config(&[&plain], "amd64")),
@@ -339,7 +339,7 @@ fn layout_of_links(wrong: &str, other: &Digest) -> Vec<u8> {
 }
 
 #[test]
-fn a_link_puts_nothing_into_the_place_of_another_image() {
+fn archive_link_cannot_overwrite_blob_of_another_image() {
     let store = store();
     let id = read(&store, &old_archive("amd64")).unwrap()[0].id;
     let before = saved(&store.store, &["team/app"]);
@@ -352,7 +352,7 @@ fn a_link_puts_nothing_into_the_place_of_another_image() {
 }
 
 #[test]
-fn a_file_that_comes_twice_puts_nothing_into_the_place_of_another() {
+fn duplicate_archive_entry_cannot_substitute_layer_content() {
     let (first, second) = (archive(&[("a", Some(b"first"))]), archive(&[("a", Some(b"second"))]));
     let config = config(&[&first], "amd64");
     let manifest = json!([{"Config": "c.json", "RepoTags": ["a:1"], "Layers": ["l.tar"]}]).to_string();

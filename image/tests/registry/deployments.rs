@@ -45,7 +45,7 @@ async fn pull_app(options: &PullOptions) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn a_mirror_that_fails_or_serves_a_page_is_asked_once() {
+async fn pull_tries_failing_or_non_registry_mirror_only_once() {
     let hub = with_image(Registry::start().await);
     for (status, body) in [(200, "<html>Sign in</html>"), (200, r#"{"message": "moved"}"#), (404, ""), (403, "")] {
         let mirror = Registry::start().await;
@@ -115,7 +115,7 @@ async fn a_cache_may_take_longer_than_the_stall_timeout_for_its_headers() {
 }
 
 #[tokio::test]
-async fn a_registry_that_hides_private_repositories_is_asked_for_its_challenge() {
+async fn pull_fetches_auth_challenge_when_registry_hides_private_repository() {
     let registry = with_image(Registry::start().await);
     let options = PullOptions { credentials: Some(Credentials::basic("u", "p")), ..behind(&[registry.address]) };
     for status in [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::NOT_FOUND] {

@@ -21,7 +21,7 @@ async fn refused_with(registry: &Registry, options: &PullOptions) -> String {
 }
 
 #[tokio::test]
-async fn an_unknown_tag_and_repository_are_named() {
+async fn pull_error_names_unknown_tag_or_repository() {
     let registry = Registry::start().await;
     let name = registry.reference("app").familiar_reference();
     assert_eq!(
@@ -45,7 +45,7 @@ async fn an_unknown_tag_and_repository_are_named() {
 }
 
 #[tokio::test]
-async fn a_registry_that_is_down_is_named_at_once() {
+async fn pull_from_unreachable_registry_fails_without_retry_delay() {
     let store = store();
     let mut patient = options();
     patient.settings.timeouts.retry_first = std::time::Duration::from_secs(3600);
@@ -57,7 +57,7 @@ async fn a_registry_that_is_down_is_named_at_once() {
 }
 
 #[tokio::test]
-async fn server_errors_are_tried_again_and_then_named() {
+async fn pull_retries_server_errors_and_then_reports_them() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let count = counter();
@@ -73,7 +73,7 @@ async fn server_errors_are_tried_again_and_then_named() {
 }
 
 #[tokio::test]
-async fn a_registry_that_asks_for_patience_gets_some() {
+async fn pull_handles_rate_limit_with_retry_after() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let busy = |seconds: &str| {
@@ -99,11 +99,11 @@ async fn a_registry_that_asks_for_patience_gets_some() {
 }
 
 #[tokio::test]
-async fn a_token_server_that_fails_is_named() {
+async fn pull_reports_failing_or_invalid_token_server() {
     let registry = Registry::start().await;
     let realm = format!("http://{}/token", registry.address);
-    registry.fault(move |seen, _| {
-        if seen.path == "/token" {
+    registry.fault(move |request, _| {
+        if request.path == "/token" {
             return Some(text(StatusCode::INTERNAL_SERVER_ERROR, ""));
         }
         Some(challenge(&format!("Bearer realm=\"{realm}\"")))
@@ -114,10 +114,10 @@ async fn a_token_server_that_fails_is_named() {
     assert!(refused(&registry).await.contains("is not an http or https URL"));
     registry.fault(|_, _| Some(challenge("Bearer realm=\"http://169.254.169.254/latest/api/token\"")));
     assert!(refused(&registry).await.contains("is refused: it is a cloud metadata address"));
-    // A challenge without end.
+    // The registry repeats its challenge forever.
     let realm = format!("http://{}/token", registry.address);
     registry.forget_seen();
-    registry.fault(move |seen, _| match seen.path.as_str() {
+    registry.fault(move |request, _| match request.path.as_str() {
         "/token" => Some(text(StatusCode::OK, r#"{"token":"x"}"#)),
         _ => Some(challenge(&format!("Bearer realm=\"{realm}\""))),
     });
@@ -128,17 +128,17 @@ async fn a_token_server_that_fails_is_named() {
 /// A fault on the one blob that is a layer of `registry`'s image.
 fn on_layer<F: Fn(&Seen, &[u8]) -> Response + Send + Sync + 'static>(
     compressed: &[u8],
-    answer: F,
+    respond: F,
 ) -> impl Fn(&Seen, &Content) -> Option<Response> + use<F> {
     let name = Digest::of(compressed).to_string();
-    move |seen, content| {
+    move |request, content| {
         let bytes = content.blobs.get(&name)?;
-        seen.path.ends_with(&name).then(|| answer(seen, bytes))
+        request.path.ends_with(&name).then(|| respond(request, bytes))
     }
 }
 
 #[tokio::test]
-async fn a_layer_that_breaks_off_is_taken_up_where_it_broke() {
+async fn interrupted_layer_download_resumes_with_range_request() {
     let registry = Registry::start().await;
     let content = noise(400_000, 11);
     let (plain, compressed) = layer("file", &content);
@@ -146,12 +146,12 @@ async fn a_layer_that_breaks_off_is_taken_up_where_it_broke() {
     for (silent, ranges) in [(false, true), (false, false), (true, true)] {
         registry.forget_seen();
         let count = counter();
-        registry.fault(on_layer(&compressed, move |seen, bytes| {
-            let start = if ranges { start_of(seen) } else { 0 };
+        registry.fault(on_layer(&compressed, move |request, bytes| {
+            let start = if ranges { start_of(request) } else { 0 };
             if count() < 2 {
                 return part_of(bytes, start, start.max(100_000) + 50_000, silent);
             }
-            let served = Seen { range: seen.range.clone().filter(|_| ranges), ..seen.clone() };
+            let served = Seen { range: request.range.clone().filter(|_| ranges), ..request.clone() };
             let content = Content { blobs: [("x".into(), bytes.to_vec())].into(), ..Content::default() };
             good(&Seen { path: "/x".into(), ..served }, &content)
         }));
@@ -162,18 +162,18 @@ async fn a_layer_that_breaks_off_is_taken_up_where_it_broke() {
         let image = store.store.resolve(&registry.reference("app").familiar_reference()).unwrap();
         assert!(std::fs::read(image.layers[0].path.join("file")).unwrap() == content);
         assert!(recorder.events().iter().any(|event| matches!(event, LayerEvent::Retrying { .. })));
-        let asked: Vec<Seen> = registry
+        let layer_requests: Vec<Seen> = registry
             .seen()
             .into_iter()
-            .filter(|seen| seen.path.ends_with(&Digest::of(&compressed).to_string()))
+            .filter(|request| request.path.ends_with(&Digest::of(&compressed).to_string()))
             .collect();
-        assert!(asked.len() >= 3);
-        assert!(asked[1..].iter().all(|seen| seen.range.is_some()));
+        assert!(layer_requests.len() >= 3);
+        assert!(layer_requests[1..].iter().all(|request| request.range.is_some()));
     }
 }
 
 #[tokio::test]
-async fn a_layer_that_always_breaks_off_is_given_up() {
+async fn pull_fails_when_layer_download_is_always_interrupted() {
     let registry = Registry::start().await;
     let (plain, compressed) = layer("file", &noise(100_000, 5));
     registry.image(&[(plain, compressed.clone())], &["latest"]);
@@ -183,7 +183,7 @@ async fn a_layer_that_always_breaks_off_is_given_up() {
     registry.fault(on_layer(&compressed, |_, bytes| part_of(bytes, 0, 1000, true)));
     let error = refused_with(&registry, &hasty()).await;
     assert_eq!(error, format!("registry {} did not answer: the next bytes took longer than 2 s", registry.address));
-    // Without a length the end cannot be told from a truncation.
+    // Without `Content-Length`, a truncation looks like the end of the body.
     registry.fault(on_layer(&compressed, |_, bytes| {
         let piece = bytes::Bytes::copy_from_slice(&bytes[..1000]);
         let stream = futures::stream::once(async move { Ok::<_, std::io::Error>(piece) });
@@ -199,13 +199,13 @@ async fn a_layer_that_always_breaks_off_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_layer_that_breaks_off_after_its_last_byte_is_whole() {
+async fn layer_download_interrupted_after_last_byte_is_complete() {
     let registry = Registry::start().await;
     let (plain, compressed) = layer("file", &noise(100_000, 5));
     registry.image(&[(plain, compressed.clone())], &["latest"]);
     registry.fault(on_layer(&compressed, |_, bytes| {
         let mut response = part_of(bytes, 0, bytes.len(), false);
-        // With it, the client would know the end by itself.
+        // With `Content-Length`, the client would detect the end before the connection breaks.
         response.headers_mut().remove(header::CONTENT_LENGTH);
         response
     }));
@@ -214,12 +214,12 @@ async fn a_layer_that_breaks_off_after_its_last_byte_is_whole() {
 }
 
 #[tokio::test]
-async fn a_registry_that_never_answers_is_given_up() {
+async fn pull_from_unresponsive_registry_times_out() {
     let registry = Registry::start().await;
     registry.fault(|_, _| Some(part_of(b"manifest", 0, 0, true)));
     let error = refused_with(&registry, &hasty()).await;
     assert!(error.starts_with(&format!("registry {} did not answer: ", registry.address)), "{error}");
-    // One that accepts the connection and says nothing at all.
+    // A registry that accepts the connection and sends nothing.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
     let reference = format!("{address}/app").parse().unwrap();
@@ -232,7 +232,7 @@ async fn a_registry_that_never_answers_is_given_up() {
 }
 
 #[tokio::test]
-async fn wrong_content_is_refused_and_named() {
+async fn pull_rejects_content_with_wrong_digest_or_size() {
     let registry = Registry::start().await;
     let (plain, compressed) = layer("file", b"content");
     registry.image(&[(plain, compressed.clone())], &["latest"]);
@@ -254,7 +254,7 @@ async fn wrong_content_is_refused_and_named() {
     let wrong_size =
         format!("registry {host} sent blob {digest} with a wrong size: expected {expected} bytes, received {received}");
     assert_eq!(error, wrong_size);
-    // The same without saying so beforehand.
+    // An oversized layer again, this time without announcing its length.
     let mut longer = compressed.clone();
     longer.push(0);
     registry.fault(on_layer(&compressed, move |_, _| {
@@ -263,9 +263,9 @@ async fn wrong_content_is_refused_and_named() {
     }));
     assert_eq!(refused(&registry).await, wrong_size);
 
-    registry.fault(|seen, content| {
-        let mut response = good(seen, content);
-        if seen.path.contains("/manifests/") {
+    registry.fault(|request, content| {
+        let mut response = good(request, content);
+        if request.path.contains("/manifests/") {
             *response.body_mut() = Body::from(r#"{"schemaVersion":2,"manifests":[]}"#);
         }
         Some(response)
@@ -273,9 +273,9 @@ async fn wrong_content_is_refused_and_named() {
     let error = refused(&registry).await;
     assert!(error.starts_with(&format!("registry {host} sent a wrong manifest: expected digest ")), "{error}");
 
-    registry.fault(|seen, content| {
+    registry.fault(|request, content| {
         let config =
-            seen.path.contains("/blobs/") && content.blobs.get(seen.path.rsplit('/').next()?)?.starts_with(b"{");
+            request.path.contains("/blobs/") && content.blobs.get(request.path.rsplit('/').next()?)?.starts_with(b"{");
         config.then(|| Response::new(Body::from(vec![b' '; 10])))
     });
     let error = refused(&registry).await;
@@ -283,12 +283,12 @@ async fn wrong_content_is_refused_and_named() {
 }
 
 #[tokio::test]
-async fn manifests_and_configurations_have_limits() {
+async fn pull_limits_manifest_and_config_size() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let host = registry.address;
-    registry.fault(|seen, _| {
-        seen.path.contains("/manifests/").then(|| {
+    registry.fault(|request, _| {
+        request.path.contains("/manifests/").then(|| {
             let endless =
                 futures::stream::repeat_with(|| Ok::<_, std::io::Error>(bytes::Bytes::from(vec![b' '; 65536])));
             Response::new(Body::from_stream(endless))
@@ -311,14 +311,14 @@ async fn manifests_and_configurations_have_limits() {
 }
 
 #[tokio::test]
-async fn contradictory_manifests_are_refused() {
+async fn pull_rejects_inconsistent_manifests() {
     let registry = Registry::start().await;
     let name = registry.reference("app").familiar_reference();
-    let on = |digest: &Digest, os: &str, architecture: &str| {
+    let platform_entry = |digest: &Digest, os: &str, architecture: &str| {
         let platform = json!({"os": os, "architecture": architecture});
         json!({"mediaType": OCI_MANIFEST, "digest": digest, "size": 1, "platform": platform})
     };
-    let entry = |digest: &Digest| on(digest, "linux", "amd64");
+    let entry = |digest: &Digest| platform_entry(digest, "linux", "amd64");
     let image = registry.image(&[layer("a", b"1")], &[]);
 
     let both = json!({"schemaVersion": 2, "config": entry(&image), "layers": [], "manifests": [entry(&image)]});
@@ -331,8 +331,8 @@ async fn contradictory_manifests_are_refused() {
     }
     assert!(refused(&registry).await.contains("indexes that are nested too deeply"));
 
-    let elsewhere = [on(&image, "linux", "s390x"), on(&image, "windows", "amd64")];
-    let foreign = json!({"schemaVersion": 2, "manifests": elsewhere});
+    let other_platforms = [platform_entry(&image, "linux", "s390x"), platform_entry(&image, "windows", "amd64")];
+    let foreign = json!({"schemaVersion": 2, "manifests": other_platforms});
     registry.manifest(OCI_INDEX, &foreign, &["latest"]);
     assert_eq!(
         refused(&registry).await,
@@ -351,13 +351,13 @@ async fn contradictory_manifests_are_refused() {
     let config = registry.blob(br#"{"rootfs":{"type":"layers","diff_ids":[]}}"#.to_vec());
     let config = json!({"mediaType": "application/vnd.oci.image.config.v1+json", "digest": config, "size": 42});
     let layer = json!({"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": image, "size": 1});
-    let more = json!({"schemaVersion": 2, "layers": [layer], "config": config});
-    registry.manifest(OCI_MANIFEST, &more, &["latest"]);
+    let extra_layer = json!({"schemaVersion": 2, "layers": [layer], "config": config});
+    registry.manifest(OCI_MANIFEST, &extra_layer, &["latest"]);
     assert_eq!(refused(&registry).await, format!("the manifest of {name} lists 1 layers and its configuration 0"));
 }
 
 #[tokio::test]
-async fn a_layer_that_is_not_what_the_configuration_says_is_refused() {
+async fn pull_rejects_layer_not_matching_diff_id() {
     let registry = Registry::start().await;
     let (plain, _) = layer("file", b"said");
     let (other, compressed) = layer("file", b"sent");
@@ -380,7 +380,7 @@ async fn a_layer_that_is_not_what_the_configuration_says_is_refused() {
 }
 
 #[tokio::test]
-async fn hostile_archives_are_refused_by_entry_and_leave_nothing() {
+async fn pull_rejects_hostile_layer_entries_and_stores_no_image() {
     let registry = Registry::start().await;
     for (entries, name) in [
         (vec![(EntryType::Regular, "../../etc/passwd", "")], "../../etc/passwd"),
@@ -405,7 +405,7 @@ async fn hostile_archives_are_refused_by_entry_and_leave_nothing() {
 }
 
 #[tokio::test]
-async fn an_answer_that_trickles_is_given_up() {
+async fn pull_aborts_response_below_minimum_speed() {
     let registry = Registry::start().await;
     registry.fault(|_, _| {
         let bytes = futures::stream::unfold((), |()| async {
@@ -414,47 +414,47 @@ async fn an_answer_that_trickles_is_given_up() {
         });
         Some(Response::new(Body::from_stream(bytes)))
     });
-    // Longer than this process may stand still, which is another reason.
+    // Longer than this process may be descheduled, which would cause a different error.
     let mut options = options();
     options.settings.timeouts.stall = std::time::Duration::from_secs(6);
     assert!(refused_with(&registry, &options).await.contains("below the minimum speed"));
 }
 
 #[tokio::test]
-async fn credentials_do_not_follow_a_redirect() {
+async fn registry_credentials_are_not_sent_to_redirect_target() {
     let registry = Registry::start().await;
-    let elsewhere = Registry::start().await;
+    let other_host = Registry::start().await;
     let (plain, compressed) = layer("file", b"content");
     registry.image(&[(plain, compressed.clone())], &["latest"]);
-    elsewhere.blob(compressed.clone());
-    let target = elsewhere.address;
-    registry.fault(move |seen, content| {
-        if seen.authorization.is_none() {
+    other_host.blob(compressed.clone());
+    let target = other_host.address;
+    registry.fault(move |request, content| {
+        if request.authorization.is_none() {
             return Some(challenge("Basic realm=x"));
         }
-        let layer = seen.path.contains("/blobs/") && content.blobs.get(seen.path.rsplit('/').next()?)?[0] != b'{';
-        layer.then(|| redirect(&format!("http://{target}{}", seen.path)))
+        let layer = request.path.contains("/blobs/") && content.blobs.get(request.path.rsplit('/').next()?)?[0] != b'{';
+        layer.then(|| redirect(&format!("http://{target}{}", request.path)))
     });
     let options = PullOptions { credentials: Some(Credentials::basic("user", "pw")), ..options() };
     pull(&store().store, &registry.reference("app"), &options, &NoProgress).await.unwrap();
-    assert_eq!(elsewhere.seen().len(), 1);
-    assert_eq!(elsewhere.seen()[0].authorization, None);
+    assert_eq!(other_host.seen().len(), 1);
+    assert_eq!(other_host.seen()[0].authorization, None);
 
-    // Not even when it asks for them, by itself or by a token server.
-    for asking in ["Basic realm=x".to_owned(), format!("Bearer realm=\"http://{target}/token\"")] {
-        elsewhere.forget_seen();
-        elsewhere.fault(move |_, _| Some(challenge(&asking)));
+    // Credentials are withheld even if the redirect target sends a Basic or Bearer challenge.
+    for challenge_header in ["Basic realm=x".to_owned(), format!("Bearer realm=\"http://{target}/token\"")] {
+        other_host.forget_seen();
+        other_host.fault(move |_, _| Some(challenge(&challenge_header)));
         let error = refused_with(&registry, &options).await;
         assert!(error.starts_with("pull access denied for"), "{error}");
-        assert!(elsewhere.seen().iter().all(|seen| seen.authorization.is_none() && seen.path != "/token"));
+        assert!(other_host.seen().iter().all(|request| request.authorization.is_none() && request.path != "/token"));
     }
 }
 
 #[tokio::test]
-async fn redirects_that_lead_nowhere_are_refused() {
+async fn pull_rejects_redirect_loops_and_non_http_redirects() {
     let registry = Registry::start().await;
     let host = registry.address;
-    registry.fault(|seen, _| Some(redirect(&seen.path)));
+    registry.fault(|request, _| Some(redirect(&request.path)));
     assert!(refused(&registry).await.ends_with("which is refused: there are too many redirects"));
     assert_eq!(registry.seen().len(), 11);
     registry.fault(|_, _| Some(redirect("file:///etc/passwd")));
@@ -465,10 +465,10 @@ async fn redirects_that_lead_nowhere_are_refused() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_named_and_a_larger_one_helps() {
+async fn pull_reports_full_disk_and_succeeds_with_more_space() {
     let registry = Registry::start().await;
     let reference = registry.reference("app");
-    // One that does not fit compressed, and one that does not fit unpacked.
+    // One layer does not fit compressed, and the other does not fit unpacked.
     for content in [noise(6 << 20, 9), vec![0; 30 << 20]] {
         registry.image(&[layer("file", &content)], &["latest"]);
         let small = SmallStore::new(4 << 20);

@@ -1,4 +1,4 @@
-//! A pull that is killed at its worst moment, in a process of its own.
+//! Tests a pull that runs in a child process and is killed at the worst moment.
 
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -33,9 +33,9 @@ async fn a_killed_pull_is_cleaned_up_and_resumed() {
     let (small, large) = (layer("small", b"s"), layer("large", &noise(500_000, 77)));
     registry.image(&[small.clone(), large.clone()], &["latest"]);
     let large_digest = Digest::of(&large.1).to_string();
-    registry.fault(move |seen, content| {
-        let bytes = content.blobs.get(&large_digest).filter(|_| seen.path.ends_with(&large_digest))?;
-        Some(part_of(bytes, start_of(seen), 300_000, true))
+    registry.fault(move |request, content| {
+        let bytes = content.blobs.get(&large_digest).filter(|_| request.path.ends_with(&large_digest))?;
+        Some(part_of(bytes, start_of(request), 300_000, true))
     });
     let store = store();
     let reference = registry.reference("app");

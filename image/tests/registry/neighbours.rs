@@ -13,17 +13,17 @@ use skep_image::{
 
 use crate::support::*;
 
-/// What somebody does to what he was asked for.
+/// How a mock peer transforms the requested blob.
 type Manner = fn(Vec<u8>) -> Vec<io::Result<Bytes>>;
 
-/// Somebody with a store, who counts how often he is asked for `watched`.
+/// A mock peer with a store, which counts the requests for `watched`.
 #[derive(Debug)]
 struct Somebody {
     store: ImageStore,
     image: Digest,
-    manner: Manner,
+    behaviour: Manner,
     watched: Digest,
-    asked: AtomicUsize,
+    requests: AtomicUsize,
 }
 
 fn honest(bytes: Vec<u8>) -> Vec<io::Result<Bytes>> {
@@ -38,13 +38,13 @@ impl Neighbour for Somebody {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
         let is_watched = *digest == self.watched;
-        self.asked.fetch_add(usize::from(is_watched), Ordering::Relaxed);
-        stream::iter(if is_watched { (self.manner)(bytes) } else { honest(bytes) }).boxed()
+        self.requests.fetch_add(usize::from(is_watched), Ordering::Relaxed);
+        stream::iter(if is_watched { (self.behaviour)(bytes) } else { honest(bytes) }).boxed()
     }
 }
 
-fn somebody(store: &Store, image: Digest, watched: Digest, manner: Manner) -> Arc<Somebody> {
-    Arc::new(Somebody { store: store.store.clone(), image, manner, watched, asked: AtomicUsize::new(0) })
+fn somebody(store: &Store, image: Digest, watched: Digest, behaviour: Manner) -> Arc<Somebody> {
+    Arc::new(Somebody { store: store.store.clone(), image, behaviour, watched, requests: AtomicUsize::new(0) })
 }
 
 fn asking(neighbours: &[Arc<Somebody>]) -> PullOptions {
@@ -53,7 +53,7 @@ fn asking(neighbours: &[Arc<Somebody>]) -> PullOptions {
 }
 
 #[tokio::test]
-async fn what_a_neighbour_has_no_registry_is_asked_for() {
+async fn pull_from_peer_sends_no_registry_requests() {
     let registry = Registry::start().await;
     let content = [layer("small", b"s"), layer("large", &noise(300_000, 5))];
     registry.image(&content, &["latest"]);
@@ -64,14 +64,14 @@ async fn what_a_neighbour_has_no_registry_is_asked_for() {
     assert!(list_local_only_images(&first.store).unwrap().is_empty(), "others ask the registry");
     registry.forget_seen();
     let pinned = reference.with_digest(image);
-    let near = somebody(&first, image, Digest::of(&content[1].1), honest);
-    let pulled = pull(&second.store, &pinned, &asking(&[near]), &NoProgress).await.unwrap();
+    let peer = somebody(&first, image, Digest::of(&content[1].1), honest);
+    let pulled = pull(&second.store, &pinned, &asking(&[peer]), &NoProgress).await.unwrap();
     assert_eq!((pulled.digest, registry.seen().len()), (image, 0));
     assert_eq!(second.store.resolve(&pinned.familiar_reference()).unwrap().size, 300_001);
 }
 
 #[tokio::test]
-async fn who_lies_stops_or_does_not_stop_costs_one_attempt() {
+async fn misbehaving_peers_are_each_tried_once_before_registry() {
     let registry = Registry::start().await;
     let content = layer("file", &noise(50_000, 9));
     registry.image(std::slice::from_ref(&content), &["latest"]);
@@ -80,23 +80,23 @@ async fn who_lies_stops_or_does_not_stop_costs_one_attempt() {
     let reference = registry.reference("app");
     let image = pull(&first.store, &reference, &options(), &NoProgress).await.unwrap().digest;
     registry.forget_seen();
-    let manners: [Manner; 5] = [
+    let behaviours: [Manner; 5] = [
         |bytes| vec![Ok(vec![7_u8; bytes.len()].into())],
         |bytes| vec![Ok(bytes[..100].to_vec().into())],
         |bytes| vec![Ok(bytes[..100].to_vec().into()), Err(io::ErrorKind::TimedOut.into())],
         |bytes| vec![Ok([bytes.clone(), bytes].concat().into())],
         |_| Vec::new(),
     ];
-    let bad: Vec<_> = manners.into_iter().map(|manner| somebody(&first, image, blob, manner)).collect();
+    let bad: Vec<_> = behaviours.into_iter().map(|behaviour| somebody(&first, image, blob, behaviour)).collect();
     pull(&second.store, &reference.with_digest(image), &asking(&bad), &NoProgress).await.unwrap();
-    assert!(bad.iter().all(|one| one.asked.load(Ordering::Relaxed) == 1));
+    assert!(bad.iter().all(|one| one.requests.load(Ordering::Relaxed) == 1));
     assert_eq!((registry.seen().len(), registry.gets(&blob.hex())), (1, 1), "the registry has the last word");
     assert_eq!(second.store.list().unwrap()[0].size, 50_000);
     assert_eq!(second.count("work"), 0);
 }
 
 #[tokio::test]
-async fn an_image_that_no_registry_has_is_had_by_its_digest() {
+async fn local_only_image_is_pulled_from_peer_by_digest() {
     let registry = Registry::start().await;
     let reference = registry.reference("app");
     let archive = docker_archive(&reference.familiar_reference());
@@ -104,28 +104,28 @@ async fn an_image_that_no_registry_has_is_had_by_its_digest() {
     assert_eq!(pin_tag_to_digest(&first.store, &reference).unwrap(), None);
     load(&first.store, archive.as_slice(), None, None, &NoProgress).unwrap();
     let loaded = first.store.index_version();
-    let own = list_local_only_images(&first.store).unwrap();
+    let local_only = list_local_only_images(&first.store).unwrap();
     assert_eq!(first.store.index_version(), loaded, "only who pins it changes something");
     let pinned = pin_tag_to_digest(&first.store, &reference).unwrap().unwrap();
     assert_ne!(first.store.index_version(), loaded, "it has another name");
-    assert_eq!((own.len(), own[0].tag.with_digest(own[0].digest)), (1, pinned.clone()));
-    assert_eq!(own[0].platforms[0].architecture, "amd64");
-    assert_eq!(list_local_only_images(&first.store).unwrap(), own, "it is known by the same digest");
+    assert_eq!((local_only.len(), local_only[0].tag.with_digest(local_only[0].digest)), (1, pinned.clone()));
+    assert_eq!(local_only[0].platforms[0].architecture, "amd64");
+    assert_eq!(list_local_only_images(&first.store).unwrap(), local_only, "it is known by the same digest");
     assert!(!first.store.is_from_registry(&reference).unwrap(), "it was given that here");
     assert_eq!(pin_tag_to_digest(&first.store, &pinned).unwrap(), Some(pinned.clone()), "it stays what it is");
     let image = *pinned.digest().unwrap();
     assert!(open_blob_for_peer(&first.store, &image, &Digest::of(b"else")).unwrap().is_none());
-    let near = somebody(&first, image, image, honest);
-    pull(&second.store, &pinned, &asking(&[near]), &NoProgress).await.unwrap();
+    let peer = somebody(&first, image, image, honest);
+    pull(&second.store, &pinned, &asking(&[peer]), &NoProgress).await.unwrap();
     assert_eq!(second.store.resolve(&pinned.familiar_reference()).unwrap().id, first.store.list().unwrap()[0].id);
 
-    // Loaded there, too, it is the same image by the same digest.
+    // Loading the same archive into another store gives the same digest.
     let third = store();
     load(&third.store, archive.as_slice(), None, None, &NoProgress).unwrap();
     assert_eq!(pin_tag_to_digest(&third.store, &pinned).unwrap(), Some(pinned));
 }
 
-/// As `docker save` wrote them before version 25: without a manifest.
+/// An archive as `docker save` wrote it before version 25: without a manifest.
 fn docker_archive(name: &str) -> Vec<u8> {
     let (content, _) = layer("file", b"content");
     let config = serde_json::json!({

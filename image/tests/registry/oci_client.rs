@@ -14,7 +14,7 @@ fn client(registry: &Registry) -> (Client, Reference) {
     (config.try_into().unwrap(), format!("{}/app:latest", registry.address).parse().unwrap())
 }
 
-/// Compare `faults::manifests_and_configurations_have_limits`.
+/// Compare `faults::pull_limits_manifest_and_config_size`.
 #[tokio::test]
 async fn it_reads_a_manifest_of_any_size_into_memory() {
     let registry = Registry::start().await;
@@ -23,7 +23,7 @@ async fn it_reads_a_manifest_of_any_size_into_memory() {
     assert_eq!(client.pull_manifest_raw(&image, &Anonymous, &[OCI_MANIFEST]).await.unwrap().0.len(), 16 << 20);
 }
 
-/// Compare `faults::a_registry_that_asks_for_patience_gets_some`. The errors lack the header, so no caller can honour it either.
+/// Compare `faults::pull_handles_rate_limit_with_retry_after`. The errors lack the header, so no caller can honour it either.
 #[tokio::test]
 async fn no_operation_honours_retry_after() {
     let registry = Registry::start().await;
@@ -47,7 +47,7 @@ async fn no_operation_honours_retry_after() {
     }
 }
 
-/// Compare `faults::redirects_that_lead_nowhere_are_refused` and the redirect rules: the crate has no setting for them.
+/// Compare `faults::pull_rejects_redirect_loops_and_non_http_redirects` and the redirect rules: the crate has no setting for them.
 #[tokio::test]
 async fn it_follows_redirects_that_skep_refuses() {
     let (registry, other) = (Registry::start().await, Registry::start().await);

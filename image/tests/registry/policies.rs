@@ -11,7 +11,7 @@ use rcgen::{KeyPair, SigningKey as _};
 use serde_json::{Value, json};
 use skep_image::{Digest, NoProgress, PolicyFiles, PullOptions, Reference, pull};
 
-/// Options by which every image has to be as `requirement` says.
+/// Pull options whose policy applies `requirement` to every image.
 fn demanding(directory: &Path, requirement: &Value) -> PullOptions {
     fs::write(directory.join("policy.json"), json!({"default": [requirement]}).to_string()).unwrap();
     let policy = PolicyFiles { policy: None, directories: vec![directory.to_owned()] };
@@ -49,7 +49,7 @@ fn sign(registry: &Registry, digest: &Digest, name: &Reference, key: &KeyPair) {
 }
 
 #[tokio::test]
-async fn only_what_is_signed_is_pulled_also_if_it_is_here() {
+async fn signature_policy_is_enforced_even_for_local_images() {
     let registry = Registry::start().await;
     let content = layer("file", b"content");
     let image = registry.image(std::slice::from_ref(&content), &["single"]);
@@ -68,7 +68,7 @@ async fn only_what_is_signed_is_pulled_also_if_it_is_here() {
     assert_eq!(registry.gets(&Digest::of(&content.1).hex()), 0);
     store.assert_untouched();
 
-    // By its index, and by itself.
+    // The signature may cover the index, or the image itself.
     sign(&registry, &index, &latest, &key);
     pull(&store.store, &latest, &strict, &NoProgress).await.unwrap();
     assert!(pull(&store.store, &latest, &strict, &NoProgress).await.unwrap().up_to_date);
@@ -82,7 +82,7 @@ async fn only_what_is_signed_is_pulled_also_if_it_is_here() {
     assert!(error.ends_with("it is signed with another key"), "{error}");
 }
 
-/// Puts a signature of a manifest where cosign 3 puts it, and returns the list of what refers to that.
+/// Stores a manifest's signature as cosign 3 does, and returns the referrers index.
 fn sign_by_bundle(registry: &Registry, digest: &Digest, key: &KeyPair) -> Value {
     let kind = "application/vnd.dev.sigstore.bundle.v0.3+json";
     let (_, manifest) = registry.stored(&digest.to_string()).unwrap();
@@ -99,7 +99,7 @@ fn sign_by_bundle(registry: &Registry, digest: &Digest, key: &KeyPair) -> Value 
 }
 
 #[tokio::test]
-async fn what_cosign_3_has_signed_is_found_with_and_without_a_list_at_the_registry() {
+async fn cosign_3_signature_is_found_by_referrers_api_or_fallback_tag() {
     let registry = Registry::start().await;
     let [listed, tagged] = ["listed", "tagged"].map(|name| registry.image(&[layer(name, b"content")], &[name]));
     let key = KeyPair::generate().unwrap();
@@ -110,19 +110,19 @@ async fn what_cosign_3_has_signed_is_found_with_and_without_a_list_at_the_regist
     assert!(pulled("app:tagged").await.is_err() && pulled("app:listed").await.is_err());
 
     let mut index = sign_by_bundle(&registry, &tagged, &key);
-    // As cosign writes it there.
+    // The artifact type that cosign writes under the fallback tag.
     index["manifests"][0]["artifactType"] = "application/vnd.oci.empty.v1+json".into();
     registry.manifest(OCI_INDEX, &index, &[&format!("sha256-{}", tagged.hex())]);
     pulled("app:tagged").await.unwrap();
 
     let index = sign_by_bundle(&registry, &listed, &key).to_string();
     let path = format!("/referrers/{listed}");
-    registry.fault(move |seen, _| seen.path.ends_with(&path).then(|| text(StatusCode::OK, &index)));
+    registry.fault(move |request, _| request.path.ends_with(&path).then(|| text(StatusCode::OK, &index)));
     pulled("app:listed").await.unwrap();
 }
 
 #[tokio::test]
-async fn what_is_rejected_is_not_asked_for() {
+async fn reject_policy_fails_pull_without_contacting_registry() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let (directory, store) = (tempfile::tempdir().unwrap(), store());
@@ -134,7 +134,7 @@ async fn what_is_rejected_is_not_asked_for() {
 }
 
 #[tokio::test]
-async fn where_signatures_are_not_looked_for_the_remedy_is_named() {
+async fn pull_error_suggests_enabling_sigstore_attachments() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let (directory, store) = (tempfile::tempdir().unwrap(), store());

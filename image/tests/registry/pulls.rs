@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 #[tokio::test]
-async fn an_image_of_all_compressions_is_pulled_from_an_index() {
+async fn image_with_mixed_layer_compression_is_pulled_from_index() {
     let registry = Registry::start().await;
     let base =
         archive(&[("etc/", None), ("etc/passwd", Some(b"root")), ("etc/gone", Some(b"x")), ("old/file", Some(b"y"))]);
@@ -62,8 +62,8 @@ async fn an_image_of_all_compressions_is_pulled_from_an_index() {
     assert_eq!(store.count("work"), 0);
 
     registry.forget_seen();
-    let again = pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
-    assert!(again.up_to_date);
+    let repulled = pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
+    assert!(repulled.up_to_date);
     assert_eq!(registry.seen().len(), 1, "one HEAD and nothing else");
     let resolved = resolve_digest(&reference, &options()).await.unwrap();
     assert_eq!((resolved.digest, resolved.media_type.as_str()), (index, OCI_INDEX));
@@ -77,7 +77,7 @@ async fn an_image_of_all_compressions_is_pulled_from_an_index() {
 }
 
 #[tokio::test]
-async fn an_image_without_layers_and_one_by_digest_are_pulled() {
+async fn image_without_layers_is_pulled_by_digest() {
     let registry = Registry::start().await;
     let digest = registry.image(&[], &["empty"]);
     let store = store();
@@ -94,7 +94,7 @@ async fn an_image_without_layers_and_one_by_digest_are_pulled() {
 }
 
 #[tokio::test]
-async fn an_image_of_sha512_digests_is_pulled_saved_and_loaded() {
+async fn image_with_sha512_digests_is_pulled_saved_and_loaded() {
     let registry = Registry::start().await;
     let (packed, plain) = (layer("a", b"a"), archive(&[("b", Some(b"b"))]));
     let config = json!({"architecture": "amd64", "os": "linux",
@@ -134,7 +134,7 @@ async fn an_image_of_sha512_digests_is_pulled_saved_and_loaded() {
 }
 
 #[tokio::test]
-async fn a_moved_tag_is_followed_and_the_old_image_loses_its_name() {
+async fn pull_follows_moved_tag_and_untags_old_image() {
     let registry = Registry::start().await;
     let shared = layer("shared", b"shared");
     registry.image(&[shared.clone(), layer("a", b"1")], &["latest"]);
@@ -152,33 +152,33 @@ async fn a_moved_tag_is_followed_and_the_old_image_loses_its_name() {
 }
 
 #[tokio::test]
-async fn a_registry_that_does_not_answer_head_is_asked_by_get() {
+async fn pull_falls_back_to_get_when_head_is_unsupported() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let (store, reference) = (store(), registry.reference("app"));
     pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
-    // The first says nothing of a digest.
+    // The 200 response carries no digest.
     for status in [StatusCode::OK, StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED] {
         registry.forget_seen();
-        registry.fault(move |seen, _| (seen.method == "HEAD").then(|| text(status, "")));
+        registry.fault(move |request, _| (request.method == "HEAD").then(|| text(status, "")));
         assert!(pull(&store.store, &reference, &options(), &NoProgress).await.unwrap().up_to_date, "{status}");
-        let methods: Vec<String> = registry.seen().into_iter().map(|seen| seen.method).collect();
+        let methods: Vec<String> = registry.seen().into_iter().map(|request| request.method).collect();
         assert_eq!(methods, ["HEAD", "GET"], "{status}");
     }
 }
 
-/// Answers as a registry with a token server does. `user` may pull, or anyone if it is `None`.
+/// Responds like a registry with a token server. `user` may pull, or anyone if it is `None`.
 fn bearer_fault(
     realm: String,
     user: Option<Credentials>,
 ) -> impl Fn(&Seen, &Content) -> Option<axum::response::Response> {
-    move |seen, _| {
-        if seen.path == "/token" {
-            let basic = seen.authorization.as_deref().and_then(|value| value.strip_prefix("Basic "));
+    move |request, _| {
+        if request.path == "/token" {
+            let basic = request.authorization.as_deref().and_then(|value| value.strip_prefix("Basic "));
             let expected = user.as_ref().map(basic_of);
-            let scoped =
-                seen.query.contains("scope=repository%3Ateam%2Fapp%3Apull") && seen.query.contains("service=tests");
-            let login = user.is_some() && !seen.query.contains("scope=");
+            let scoped = request.query.contains("scope=repository%3Ateam%2Fapp%3Apull")
+                && request.query.contains("service=tests");
+            let login = user.is_some() && !request.query.contains("scope=");
             let allowed = basic == expected.as_deref() && (scoped || login);
             return Some(if allowed {
                 text(StatusCode::OK, r#"{"token":"secret-token"}"#)
@@ -186,7 +186,7 @@ fn bearer_fault(
                 registry_error(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", "incorrect username or password")
             });
         }
-        let authorized = seen.authorization.as_deref() == Some("Bearer secret-token");
+        let authorized = request.authorization.as_deref() == Some("Bearer secret-token");
         (!authorized).then(|| challenge(&format!("Bearer realm=\"{realm}\",service=\"tests\"")))
     }
 }
@@ -198,7 +198,7 @@ fn basic_of(credentials: &Credentials) -> String {
 }
 
 #[tokio::test]
-async fn tokens_are_fetched_with_and_without_credentials() {
+async fn bearer_tokens_are_fetched_with_and_without_credentials() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let realm = format!("http://{}/token", registry.address);
@@ -206,7 +206,7 @@ async fn tokens_are_fetched_with_and_without_credentials() {
     registry.fault(bearer_fault(realm.clone(), None));
     pull(&store().store, &reference, &options(), &NoProgress).await.unwrap();
     assert_eq!(registry.gets("/token"), 1, "one token serves all requests");
-    // One on this machine may send us to another one here.
+    // A loopback registry may name a token server on another loopback name.
     registry.fault(bearer_fault(format!("http://localhost:{}/token", registry.address.port()), None));
     pull(&store().store, &reference, &options(), &NoProgress).await.unwrap();
 
@@ -225,10 +225,10 @@ async fn tokens_are_fetched_with_and_without_credentials() {
 }
 
 #[tokio::test]
-async fn credentials_for_a_registry_do_not_follow_its_name_elsewhere() {
+async fn credentials_are_not_sent_to_rewritten_registry_location() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
-    registry.fault(|seen, _| seen.authorization.is_none().then(|| challenge("Basic realm=x")));
+    registry.fault(|request, _| request.authorization.is_none().then(|| challenge("Basic realm=x")));
     let conf = format!("[[registry]]\nprefix='hub.example'\nlocation='{}'\ninsecure=true\n", registry.address);
     let mut registries = Registries::default();
     registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
@@ -236,38 +236,38 @@ async fn credentials_for_a_registry_do_not_follow_its_name_elsewhere() {
     let options = skep_image::PullOptions { registries, registry_credentials: Some(user), ..options() };
     let error = pull(&store().store, &"hub.example/app".parse().unwrap(), &options, &NoProgress).await.unwrap_err();
     assert!(error.to_string().starts_with("pull access denied for hub.example/app"), "{error}");
-    assert!(registry.seen().iter().all(|seen| seen.authorization.is_none()));
+    assert!(registry.seen().iter().all(|request| request.authorization.is_none()));
     pull(&store().store, &registry.reference("app"), &options, &NoProgress).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_token_that_expires_is_renewed() {
+async fn expired_registry_token_is_renewed() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1"), layer("b", b"2")], &["latest"]);
     let realm = format!("http://{}/token", registry.address);
     let issued = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    registry.fault(move |seen, _| {
+    registry.fault(move |request, _| {
         use std::sync::atomic::Ordering::SeqCst;
-        if seen.path == "/token" {
+        if request.path == "/token" {
             let number = issued.fetch_add(1, SeqCst) + 1;
             return Some(text(StatusCode::OK, &json!({"access_token": format!("t{number}")}).to_string()));
         }
         // Blobs need a newer token than manifests.
-        let least = if seen.path.contains("/blobs/") { 2 } else { 1 };
-        let number = seen.authorization.as_deref().and_then(|value| value.strip_prefix("Bearer t")?.parse().ok());
-        (number.unwrap_or(0) < least).then(|| challenge(&format!("Bearer realm=\"{realm}\"")))
+        let min_token = if request.path.contains("/blobs/") { 2 } else { 1 };
+        let number = request.authorization.as_deref().and_then(|value| value.strip_prefix("Bearer t")?.parse().ok());
+        (number.unwrap_or(0) < min_token).then(|| challenge(&format!("Bearer realm=\"{realm}\"")))
     });
     pull(&store().store, &registry.reference("app"), &options(), &NoProgress).await.unwrap();
     assert_eq!(registry.gets("/token"), 2);
 }
 
 #[tokio::test]
-async fn login_checks_keeps_and_removes_credentials() {
+async fn registry_login_verifies_stores_and_removes_credentials() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let user = basic_of(&Credentials::basic("user", "pw"));
-    registry.fault(move |seen, _| {
-        let good = seen.authorization.as_deref() == Some(format!("Basic {user}").as_str());
+    registry.fault(move |request, _| {
+        let good = request.authorization.as_deref() == Some(format!("Basic {user}").as_str());
         (!good).then(|| challenge("Basic realm=\"tests\""))
     });
     let home = tempfile::tempdir().unwrap();
@@ -301,7 +301,7 @@ async fn login_checks_keeps_and_removes_credentials() {
 }
 
 #[tokio::test]
-async fn login_by_token_names_a_wrong_password() {
+async fn token_login_reports_wrong_password() {
     let registry = Registry::start().await;
     let realm = format!("http://{}/token", registry.address);
     registry.fault(bearer_fault(realm, Some(Credentials::basic("user", "pw"))));
@@ -318,7 +318,7 @@ async fn login_by_token_names_a_wrong_password() {
 }
 
 #[tokio::test]
-async fn mirrors_are_asked_first_and_the_place_itself_last() {
+async fn pull_tries_mirrors_before_primary_registry() {
     let registry = Registry::start().await;
     registry.image(&[layer("a", b"1")], &["latest"]);
     let empty = Registry::start().await;
@@ -332,7 +332,7 @@ async fn mirrors_are_asked_first_and_the_place_itself_last() {
     registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
     let user = Credentials::basic("user", "pw");
     let options = skep_image::PullOptions { registries, credentials: Some(user), ..options() };
-    empty.fault(|seen, _| seen.authorization.is_none().then(|| challenge("Basic realm=x")));
+    empty.fault(|request, _| request.authorization.is_none().then(|| challenge("Basic realm=x")));
     let store = store();
     let recorder = Recorder::default();
     pull(&store.store, &"nginx".parse().unwrap(), &options, &recorder).await.unwrap();
@@ -348,12 +348,12 @@ async fn mirrors_are_asked_first_and_the_place_itself_last() {
         ]
     );
     assert_eq!(store.store.resolve("nginx").unwrap().references[0].familiar_reference(), "nginx:latest");
-    assert!(empty.seen().iter().all(|seen| seen.authorization.is_none()), "credentials are for the place itself");
+    assert!(empty.seen().iter().all(|request| request.authorization.is_none()), "credentials are for the place itself");
     assert_eq!(empty.seen()[0].path, "/v2/library/nginx/manifests/latest");
-    assert!(registry.seen().iter().all(|seen| seen.path.starts_with("/v2/hub/library/nginx/")));
+    assert!(registry.seen().iter().all(|request| request.path.starts_with("/v2/hub/library/nginx/")));
 }
 
-/// For each connection, the name that was asked for, if it was no address, and whether the client had a certificate.
+/// For each connection: the SNI name, if the client did not connect by address, and whether it had a certificate.
 type Clients = Arc<Mutex<Vec<(Option<String>, bool)>>>;
 
 pub(crate) struct TlsListener(pub TcpListener, pub TlsAcceptor, pub Clients);
@@ -380,7 +380,7 @@ impl axum::serve::Listener for TlsListener {
 }
 
 #[tokio::test]
-async fn certificates_are_checked_against_the_registrys_own_authority() {
+async fn registry_certificate_is_verified_against_per_registry_ca() {
     skep_image::install_crypto_provider();
     let key = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private = rustls_pki_types::PrivateKeyDer::Pkcs8(key.signing_key.serialize_der().into());
@@ -394,26 +394,26 @@ async fn certificates_are_checked_against_the_registrys_own_authority() {
     let registry = Registry::serve(listener, address);
     registry.image(&[layer("a", b"1")], &["latest"]);
     let reference = registry.reference("app");
-    let with = |insecure: bool| {
+    let options_with = |insecure: bool| {
         let mut registries = Registries::default();
         let conf = format!("[[registry]]\nlocation='{address}'\ninsecure={insecure}\n");
         registries.add_entries_from_text("test.conf".as_ref(), &conf).unwrap();
         skep_image::PullOptions { registries, ..options() }
     };
 
-    let error = pull(&store().store, &reference, &with(false), &NoProgress).await.unwrap_err().to_string();
+    let error = pull(&store().store, &reference, &options_with(false), &NoProgress).await.unwrap_err().to_string();
     assert!(error.starts_with(&format!("cannot trust registry {address}: ")), "{error}");
     assert!(error.contains(&format!("/etc/containers/certs.d/{address}/ca.crt")), "{error}");
-    pull(&store().store, &reference, &with(true), &NoProgress).await.unwrap();
+    pull(&store().store, &reference, &options_with(true), &NoProgress).await.unwrap();
 
     let certificates = tempfile::tempdir().unwrap();
     fs::create_dir(certificates.path().join(address.to_string())).unwrap();
     fs::write(certificates.path().join(address.to_string()).join("ca.crt"), key.cert.pem()).unwrap();
-    let mut trusting = with(false);
+    let mut trusting = options_with(false);
     trusting.settings.certificate_directories = vec![certificates.path().to_owned()];
     pull(&store().store, &reference, &trusting, &NoProgress).await.unwrap();
 
-    // The other way round: TLS to a registry that has none.
+    // The reverse case: TLS to a plain HTTP registry.
     let plain = Registry::start().await;
     let mut registries = Registries::default();
     registries
@@ -431,13 +431,14 @@ async fn certificates_are_checked_against_the_registrys_own_authority() {
 }
 
 #[tokio::test]
-async fn our_certificate_is_shown_to_the_registry_and_to_no_other_host() {
+async fn client_certificate_is_sent_only_to_registry_host() {
     skep_image::install_crypto_provider();
     let server = rcgen::generate_simple_self_signed(["127.0.0.1", "localhost"].map(str::to_owned)).unwrap();
     let client = rcgen::generate_simple_self_signed(["client".to_owned()]).unwrap();
-    let mut known = rustls::RootCertStore::empty();
-    known.add(client.cert.der().clone()).unwrap();
-    let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(known)).allow_unauthenticated().build();
+    let mut client_roots = rustls::RootCertStore::empty();
+    client_roots.add(client.cert.der().clone()).unwrap();
+    let verifier =
+        rustls::server::WebPkiClientVerifier::builder(Arc::new(client_roots)).allow_unauthenticated().build();
     let private = rustls_pki_types::PrivateKeyDer::Pkcs8(server.signing_key.serialize_der().into());
     let tls = rustls::ServerConfig::builder()
         .with_client_cert_verifier(verifier.unwrap())
@@ -468,7 +469,7 @@ async fn our_certificate_is_shown_to_the_registry_and_to_no_other_host() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_pulls_at_once_fetch_each_layer_once() {
+async fn concurrent_pulls_fetch_each_layer_once() {
     let registry = Registry::start().await;
     let contents: Vec<Vec<u8>> = (1..6).map(|seed| noise(200_000, 1000 * seed)).collect();
     let layers: Vec<_> = contents.iter().map(|content| layer("file", content)).collect();
@@ -489,14 +490,14 @@ async fn two_pulls_at_once_fetch_each_layer_once() {
 }
 
 #[tokio::test]
-async fn a_cancelled_pull_keeps_what_was_complete_and_the_next_fetches_the_rest() {
+async fn cancelled_pull_keeps_complete_layers_for_next_pull() {
     let registry = Registry::start().await;
     let (small, large) = (layer("small", b"s"), layer("large", &noise(500_000, 3)));
     registry.image(&[small.clone(), large.clone()], &["latest"]);
     let large_digest = skep_image::Digest::of(&large.1).to_string();
-    registry.fault(move |seen, content| {
-        let bytes = content.blobs.get(&large_digest).filter(|_| seen.path.ends_with(&large_digest))?;
-        Some(part_of(bytes, start_of(seen), 100_000, true))
+    registry.fault(move |request, content| {
+        let bytes = content.blobs.get(&large_digest).filter(|_| request.path.ends_with(&large_digest))?;
+        Some(part_of(bytes, start_of(request), 100_000, true))
     });
     let store = store();
     let reference = registry.reference("app");
@@ -514,7 +515,7 @@ async fn a_cancelled_pull_keeps_what_was_complete_and_the_next_fetches_the_rest(
             result = &mut pulling => panic!("it should hang: {result:?}"),
             () = small_done => {}
         }
-        // What a living pull has gathered is not collected by others.
+        // A prune must not remove the layers of a pull in progress.
         store.store.prune(true, &|_| Vec::new()).unwrap();
         assert_eq!(store.count("layers"), 1);
     }
@@ -527,14 +528,14 @@ async fn a_cancelled_pull_keeps_what_was_complete_and_the_next_fetches_the_rest(
     assert_eq!(registry.gets(&skep_image::Digest::of(&small.1).hex()), 0);
     let image = store.store.resolve(&reference.familiar_reference()).unwrap();
     assert_eq!(fs::read(image.layers[1].path.join("large")).unwrap(), noise(500_000, 3));
-    // The threads of the cancelled pull end by themselves, and take their files along.
+    // The threads of the cancelled pull exit and remove their files.
     while store.count("work") > 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test]
-async fn a_layer_lost_from_disk_is_made_again_from_its_blob() {
+async fn missing_unpacked_layer_is_rebuilt_from_stored_blob() {
     let registry = Registry::start().await;
     let content = layer("file", b"content");
     registry.image(std::slice::from_ref(&content), &["latest"]);
@@ -549,29 +550,29 @@ async fn a_layer_lost_from_disk_is_made_again_from_its_blob() {
     assert_eq!(fs::read_to_string(path.join("file")).unwrap(), "content");
 
     fs::remove_dir_all(path.parent().unwrap()).unwrap();
-    let blob = store.directory.path().join("blobs/sha256").join(skep_image::Digest::of(&content.1).hex());
-    let mut damaged = fs::read(&blob).unwrap();
+    let blob_path = store.directory.path().join("blobs/sha256").join(skep_image::Digest::of(&content.1).hex());
+    let mut damaged = fs::read(&blob_path).unwrap();
     damaged[20] ^= 1;
-    fs::write(&blob, damaged).unwrap();
+    fs::write(&blob_path, damaged).unwrap();
     pull(&store.store, &reference, &options(), &NoProgress).await.unwrap();
     assert_eq!(registry.gets("/blobs/"), 1, "a damaged blob is fetched again");
     assert_eq!(fs::read_to_string(path.join("file")).unwrap(), "content");
 }
 
 #[tokio::test]
-async fn layers_are_fetched_at_the_same_time() {
+async fn layers_are_downloaded_concurrently() {
     let registry = Registry::start().await;
     let layers = [layer("one", b"1"), layer("two", b"2"), layer("three", b"3")];
     registry.image(&layers, &["latest"]);
-    // No layer comes before all of them are asked for.
-    let all_asked_for = Arc::new(tokio::sync::Barrier::new(layers.len()));
+    // No layer is served until all have been requested.
+    let all_requested = Arc::new(tokio::sync::Barrier::new(layers.len()));
     let paths = layers.each_ref().map(|(_, blob)| format!("/blobs/{}", Digest::of(blob)));
-    registry.fault(move |seen, content| {
-        let path = paths.iter().find(|path| seen.path.ends_with(*path))?;
+    registry.fault(move |request, content| {
+        let path = paths.iter().find(|path| request.path.ends_with(*path))?;
         let bytes = content.blobs.get(path.trim_start_matches("/blobs/"))?.clone();
-        let all_asked_for = Arc::clone(&all_asked_for);
+        let all_requested = Arc::clone(&all_requested);
         let body = futures::stream::once(async move {
-            all_asked_for.wait().await;
+            all_requested.wait().await;
             Ok::<_, std::io::Error>(bytes)
         });
         Some(Response::new(Body::from_stream(body)))

@@ -10,12 +10,12 @@ use skep_image::{
 
 use crate::support::*;
 
-/// An image of one plain layer, made here.
+/// Creates a local image with one uncompressed layer.
 fn made_here(store: &Store, name: &Reference, content: &[u8]) {
     made_on(store, None, name, content);
 }
 
-/// One of a plain layer on another image.
+/// Creates an image with one uncompressed layer on top of `base`.
 fn made_on(store: &Store, base: Option<&ImageId>, name: &Reference, content: &[u8]) {
     let mut draft = Draft::new(&store.store, base).unwrap();
     draft.add_layer(archive(&[("file", Some(content))]).as_slice()).unwrap();
@@ -23,14 +23,14 @@ fn made_on(store: &Store, base: Option<&ImageId>, name: &Reference, content: &[u
     draft.finish(config.as_object().unwrap().clone(), std::slice::from_ref(name)).unwrap();
 }
 
-/// What a registry says whose other repositories have the blobs.
-fn missing_in_other(seen: &Seen) -> Option<Response> {
-    let missing = seen.method == "HEAD" && seen.path.contains("/other/blobs/");
+/// Responds like a registry that has the blobs, but not in the repository `other`.
+fn missing_in_other(request: &Seen) -> Option<Response> {
+    let missing = request.method == "HEAD" && request.path.contains("/other/blobs/");
     missing.then(|| registry_error(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", "blob unknown"))
 }
 
 #[tokio::test]
-async fn what_was_pulled_is_pushed_as_it_came_and_nothing_twice() {
+async fn push_preserves_pulled_manifest_and_skips_existing_blobs() {
     let (from, to) = (Registry::start().await, Registry::start().await);
     let digest = from.image(&[layer("a", &noise(600_000, 3)), layer("b", b"b")], &["latest"]);
     let store = store();
@@ -47,56 +47,56 @@ async fn what_was_pulled_is_pushed_as_it_came_and_nothing_twice() {
     assert_eq!(store.count("work"), 0);
 
     to.forget_seen();
-    let again = Recorder::default();
-    push(&store.store, &target, &options(), &again).await.unwrap();
+    let second_push = Recorder::default();
+    push(&store.store, &target, &options(), &second_push).await.unwrap();
     assert_eq!(to.uploads(), 0);
-    assert_eq!(again.events().iter().filter(|event| **event == LayerEvent::LayerExists).count(), 2);
+    assert_eq!(second_push.events().iter().filter(|event| **event == LayerEvent::LayerExists).count(), 2);
 
-    // Another repository of the registry takes the blobs from this one.
+    // A push to another repository of the registry mounts the blobs from this one.
     to.forget_seen();
-    to.fault(|seen, _| missing_in_other(seen));
+    to.fault(|request, _| missing_in_other(request));
     let other = to.reference("other");
     store.store.tag(&target.familiar_reference(), &other).unwrap();
     let mounted = Recorder::default();
     push(&store.store, &other, &options(), &mounted).await.unwrap();
-    let from_there = LayerEvent::Mounted { from: "team/app".into() };
-    assert_eq!(mounted.events().iter().filter(|event| **event == from_there).count(), 2);
-    assert!(to.seen().iter().all(|seen| seen.method != "PUT" || seen.path.contains("/manifests/")));
+    let mount_event = LayerEvent::Mounted { from: "team/app".into() };
+    assert_eq!(mounted.events().iter().filter(|event| **event == mount_event).count(), 2);
+    assert!(to.seen().iter().all(|request| request.method != "PUT" || request.path.contains("/manifests/")));
 }
 
 #[tokio::test]
-async fn what_may_not_be_taken_from_another_repository_is_sent() {
+async fn push_uploads_blobs_when_cross_repository_mount_is_denied() {
     let registry = Registry::start().await;
     let store = store();
     let (first, other) = (registry.reference("team/app"), registry.reference("other"));
     made_here(&store, &first, b"x");
     push(&store.store, &first, &options(), &NoProgress).await.unwrap();
     store.store.tag(&first.familiar_reference(), &other).unwrap();
-    let mounts = || registry.seen().iter().filter(|seen| parameter(seen, "mount").is_some()).count();
-    registry.fault(|seen, _| {
+    let mounts = || registry.seen().iter().filter(|request| parameter(request, "mount").is_some()).count();
+    registry.fault(|request, _| {
         let refused = || registry_error(StatusCode::FORBIDDEN, "DENIED", "requested access is denied");
-        parameter(seen, "mount").map(|_| refused()).or_else(|| missing_in_other(seen))
+        parameter(request, "mount").map(|_| refused()).or_else(|| missing_in_other(request))
     });
     push(&store.store, &other, &options(), &NoProgress).await.unwrap();
     assert_eq!(mounts(), 2);
 
-    // A token server may give nothing where it does not give all that it is asked for.
+    // A token server may deny the whole request if it does not grant every scope.
     registry.forget_seen();
     let realm = format!("http://{}/token", registry.address);
-    registry.fault(move |seen, _| match (seen.path.as_str(), &seen.authorization) {
-        ("/token", _) if seen.query.matches("scope=").count() > 1 => {
+    registry.fault(move |request, _| match (request.path.as_str(), &request.authorization) {
+        ("/token", _) if request.query.matches("scope=").count() > 1 => {
             Some(registry_error(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", "authentication required"))
         }
         ("/token", _) => Some(text(StatusCode::OK, r#"{"token":"secret"}"#)),
         (_, None) => Some(challenge(&format!("Bearer realm=\"{realm}\""))),
-        _ => missing_in_other(seen),
+        _ => missing_in_other(request),
     });
     push(&store.store, &other, &options(), &NoProgress).await.unwrap();
     assert_eq!((registry.gets("/token"), mounts()), (2, 0));
 }
 
 #[tokio::test]
-async fn an_image_leaves_as_it_came_also_when_one_on_it_was_packed() {
+async fn base_image_keeps_digest_after_derived_image_is_compressed() {
     let registry = Registry::start().await;
     let (plain, _) = layer("a", b"a");
     let digest = registry.image(&[(plain.clone(), plain)], &["latest"]);
@@ -110,7 +110,7 @@ async fn an_image_leaves_as_it_came_also_when_one_on_it_was_packed() {
 }
 
 #[tokio::test]
-async fn a_plain_layer_is_compressed_once() {
+async fn push_compresses_uncompressed_layer_once() {
     let registry = Registry::start().await;
     let (store, other) = (store(), crate::support::store());
     let name = registry.reference("made");
@@ -123,31 +123,31 @@ async fn a_plain_layer_is_compressed_once() {
     let pulled = pull(&other.store, &name, &options(), &NoProgress).await.unwrap();
     assert_eq!((pulled.id, pulled.digest), (pushed.id, pushed.digest));
     assert_eq!(push(&store.store, &name, &options(), &NoProgress).await.unwrap(), pushed);
-    // The plain archive goes with whatever is removed next.
+    // The uncompressed blob is deleted by the next removal.
     store.store.prune(false, &|_| Vec::new()).unwrap();
     assert_eq!(store.count("blobs/sha256"), 3);
 }
 
 #[tokio::test]
-async fn an_upload_that_breaks_begins_anew() {
+async fn failed_blob_upload_is_restarted() {
     let registry = Registry::start().await;
     let store = store();
     let name = registry.reference("made");
     made_here(&store, &name, b"x");
     let count = counter();
-    registry.fault(move |seen, _| {
-        let fails = seen.method == "PUT" && seen.path.contains("/uploads/") && count() < 2;
+    registry.fault(move |request, _| {
+        let fails = request.method == "PUT" && request.path.contains("/uploads/") && count() < 2;
         fails.then(|| text(StatusCode::BAD_GATEWAY, ""))
     });
     push(&store.store, &name, &options(), &NoProgress).await.unwrap();
     assert_eq!(registry.uploads(), 4);
-    registry.fault(|seen, _| (seen.method == "PUT").then(|| text(StatusCode::BAD_GATEWAY, "")));
+    registry.fault(|request, _| (request.method == "PUT").then(|| text(StatusCode::BAD_GATEWAY, "")));
     let error = push(&store.store, &name, &options(), &NoProgress).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_too_much_at_once_is_sent_in_parts() {
+async fn push_falls_back_to_chunked_upload_when_payload_is_too_large() {
     const MOST: usize = 33 << 20;
     let registry = Registry::start().await;
     let large = layer("a", &noise(70 << 20, 5));
@@ -155,34 +155,34 @@ async fn what_is_too_much_at_once_is_sent_in_parts() {
     let store = store();
     pull(&store.store, &registry.reference("app"), &options(), &NoProgress).await.unwrap();
     let target = Registry::start().await;
-    target.fault(|seen, _| (seen.body.len() > MOST).then(|| text(StatusCode::PAYLOAD_TOO_LARGE, "")));
+    target.fault(|request, _| (request.body.len() > MOST).then(|| text(StatusCode::PAYLOAD_TOO_LARGE, "")));
     store.store.tag(&registry.reference("app").familiar_reference(), &target.reference("app")).unwrap();
     let pushed = push(&store.store, &target.reference("app"), &options(), &NoProgress).await.unwrap();
     assert_eq!(pushed.digest, digest);
-    assert_eq!(target.seen().iter().filter(|seen| seen.method == "PATCH").count(), 3);
+    assert_eq!(target.seen().iter().filter(|request| request.method == "PATCH").count(), 3);
     pull(&crate::support::store().store, &target.reference("app"), &options(), &NoProgress).await.unwrap();
 }
 
 #[tokio::test]
-async fn credentials_do_not_follow_an_upload_to_another_place() {
+async fn push_credentials_are_not_sent_to_other_upload_host() {
     let (registry, storage) = (Registry::start().await, Registry::start().await);
     let store = store();
     let name = registry.reference("made");
     made_here(&store, &name, b"x");
-    let there = storage.address;
-    registry.fault(move |seen, _| {
-        if seen.authorization.is_none() {
+    let storage_address = storage.address;
+    registry.fault(move |request, _| {
+        if request.authorization.is_none() {
             return Some(challenge("Basic realm=\"tests\""));
         }
-        let location = format!("http://{there}/elsewhere");
+        let location = format!("http://{storage_address}/elsewhere");
         let away = || Response::builder().status(202).header(header::LOCATION, location);
-        (seen.method == "POST").then(|| away().body(axum::body::Body::empty()).unwrap())
+        (request.method == "POST").then(|| away().body(axum::body::Body::empty()).unwrap())
     });
     storage.fault(|_, _| Some(text(StatusCode::CREATED, "")));
-    let known = PullOptions { credentials: Some(Credentials::basic("user", "pw")), ..options() };
-    push(&store.store, &name, &known, &NoProgress).await.unwrap();
+    let authenticated = PullOptions { credentials: Some(Credentials::basic("user", "pw")), ..options() };
+    push(&store.store, &name, &authenticated, &NoProgress).await.unwrap();
     assert_eq!(storage.seen().len(), 2);
-    assert!(storage.seen().iter().all(|seen| seen.authorization.is_none() && !seen.body.is_empty()));
+    assert!(storage.seen().iter().all(|request| request.authorization.is_none() && !request.body.is_empty()));
 
     let refused = push(&store.store, &name, &options(), &NoProgress).await.unwrap_err().to_string();
     let expected = format!("push access denied for {}, repository does not exist", name.familiar_name());
@@ -190,7 +190,7 @@ async fn credentials_do_not_follow_an_upload_to_another_place() {
 }
 
 #[tokio::test]
-async fn what_is_not_here_is_not_pushed() {
+async fn push_of_missing_image_or_tag_fails_without_requests() {
     let registry = Registry::start().await;
     let store = store();
     let name = registry.reference("made");
@@ -203,7 +203,7 @@ async fn what_is_not_here_is_not_pushed() {
 }
 
 #[tokio::test]
-async fn a_list_of_tags_that_does_not_end_is_refused() {
+async fn endless_tag_list_is_rejected() {
     let registry = Registry::start().await;
     registry.fault(|_, _| {
         let body = json!({"name": "app", "tags": ["a".repeat(3 << 20)]}).to_string();
@@ -216,17 +216,17 @@ async fn a_list_of_tags_that_does_not_end_is_refused() {
 }
 
 #[tokio::test]
-async fn tags_come_in_pages_and_a_search_finds_repositories() {
+async fn tag_list_is_paginated_and_search_finds_repositories() {
     let registry = Registry::start().await;
-    registry.fault(|seen, _| match seen.path.as_str() {
-        "/v2/app/tags/list" if parameter(seen, "last").is_none() => {
+    registry.fault(|request, _| match request.path.as_str() {
+        "/v2/app/tags/list" if parameter(request, "last").is_none() => {
             let next = "</v2/app/tags/list?last=b&n=2>; rel=\"next\"";
             let body = json!({"name": "app", "tags": ["a", "b"]}).to_string();
             Some(Response::builder().header(header::LINK, next).body(body.into()).unwrap())
         }
         "/v2/app/tags/list" => Some(text(StatusCode::OK, r#"{"name":"app","tags":["c"]}"#)),
         "/v1/search" => {
-            assert_eq!(seen.query, "q=my+app&n=7");
+            assert_eq!(request.query, "q=my+app&n=7");
             let found = r#"{"results":[{"name":"my/app","description":null,"star_count":3,"is_official":true}]}"#;
             Some(text(StatusCode::OK, found))
         }

@@ -34,7 +34,7 @@ pub(crate) struct Seen {
     pub body: Bytes,
 }
 
-/// What a fault may do with a request: answer it, or let it be served.
+/// A fault handler: responds to a request, or lets it be served normally.
 type Fault = Box<dyn Fn(&Seen, &Content) -> Option<Response> + Send + Sync>;
 
 /// Blobs and manifests, by digest and by tag.
@@ -42,14 +42,14 @@ type Fault = Box<dyn Fn(&Seen, &Content) -> Option<Response> + Send + Sync>;
 pub(crate) struct Content {
     pub blobs: HashMap<String, Vec<u8>>,
     pub manifests: HashMap<String, (String, Vec<u8>)>,
-    /// Uploads that have begun, by their numbers.
+    /// Uploads in progress, by number.
     pub uploads: HashMap<String, Vec<u8>>,
 }
 
 #[derive(Default)]
 struct Shared {
     content: Mutex<Content>,
-    seen: Mutex<Vec<Seen>>,
+    requests: Mutex<Vec<Seen>>,
     fault: Mutex<Option<Fault>>,
 }
 
@@ -98,26 +98,26 @@ impl Registry {
     }
 
     pub(crate) fn seen(&self) -> Vec<Seen> {
-        self.shared.seen.lock().unwrap().clone()
+        self.shared.requests.lock().unwrap().clone()
     }
 
     pub(crate) fn forget_seen(&self) {
-        self.shared.seen.lock().unwrap().clear();
+        self.shared.requests.lock().unwrap().clear();
     }
 
-    /// What is under a tag or a digest: media type and bytes.
+    /// The manifest stored under a tag or digest: media type and bytes.
     pub(crate) fn stored(&self, name: &str) -> Option<(String, Vec<u8>)> {
         self.shared.content.lock().unwrap().manifests.get(name).cloned()
     }
 
-    /// How often a blob was begun to be sent.
+    /// The number of blob uploads started.
     pub(crate) fn uploads(&self) -> usize {
-        self.seen().iter().filter(|seen| seen.method == "POST").count()
+        self.seen().iter().filter(|request| request.method == "POST").count()
     }
 
-    /// How often a path was asked for with GET.
+    /// The number of GET requests whose path contains `part`.
     pub(crate) fn gets(&self, part: &str) -> usize {
-        self.seen().iter().filter(|seen| seen.method == "GET" && seen.path.contains(part)).count()
+        self.seen().iter().filter(|request| request.method == "GET" && request.path.contains(part)).count()
     }
 
     pub(crate) fn blob(&self, bytes: Vec<u8>) -> Digest {
@@ -174,7 +174,7 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
     let (request, body) = request.into_parts();
     let header =
         |name: header::HeaderName| request.headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let seen = Seen {
+    let recorded = Seen {
         method: request.method.to_string(),
         path: request.uri.path().to_owned(),
         query: request.uri.query().unwrap_or_default().to_owned(),
@@ -183,38 +183,38 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
         content_type: header(header::CONTENT_TYPE),
         body: axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default(),
     };
-    shared.seen.lock().unwrap().push(seen.clone());
+    shared.requests.lock().unwrap().push(recorded.clone());
     let mut content = shared.content.lock().unwrap();
     let fault = shared.fault.lock().unwrap();
-    let faulty = fault.as_ref().and_then(|fault| fault(&seen, &content));
-    faulty.unwrap_or_else(|| match seen.method.as_str() {
-        "GET" | "HEAD" => good(&seen, &content),
-        _ => take(&seen, &mut content),
+    let faulty = fault.as_ref().and_then(|fault| fault(&recorded, &content));
+    faulty.unwrap_or_else(|| match recorded.method.as_str() {
+        "GET" | "HEAD" => good(&recorded, &content),
+        _ => take(&recorded, &mut content),
     })
 }
 
-/// The value of a parameter, whose colons are written as such again.
-pub(crate) fn parameter(seen: &Seen, name: &str) -> Option<String> {
-    let found = seen.query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+/// The value of a query parameter, with its colons decoded.
+pub(crate) fn parameter(request: &Seen, name: &str) -> Option<String> {
+    let found = request.query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
     found.map(|value| value.replace("%3A", ":").replace("%2F", "/"))
 }
 
-/// What an honest registry does with what it is sent.
-fn take(seen: &Seen, content: &mut Content) -> Response {
-    let name = seen.path.rsplit('/').next().unwrap_or_default().to_owned();
+/// Handles an upload as a well-behaved registry does.
+fn take(request: &Seen, content: &mut Content) -> Response {
+    let name = request.path.rsplit('/').next().unwrap_or_default().to_owned();
     let going_on = |number: &str| {
         let location = format!("/v2/app/blobs/uploads/{number}?state=x");
         Response::builder().status(202).header(header::LOCATION, location).body(Body::empty()).unwrap()
     };
-    if seen.path.contains("/manifests/") {
-        let digest = Digest::of(&seen.body).to_string();
-        let stored = (seen.content_type.clone().unwrap_or_default(), seen.body.to_vec());
+    if request.path.contains("/manifests/") {
+        let digest = Digest::of(&request.body).to_string();
+        let stored = (request.content_type.clone().unwrap_or_default(), request.body.to_vec());
         content.manifests.insert(name, stored.clone());
         content.manifests.insert(digest.clone(), stored);
         return Response::builder().status(201).header("docker-content-digest", digest).body(Body::empty()).unwrap();
     }
-    match seen.method.as_str() {
-        "POST" if parameter(seen, "mount").is_some_and(|blob| content.blobs.contains_key(&blob)) => {
+    match request.method.as_str() {
+        "POST" if parameter(request, "mount").is_some_and(|blob| content.blobs.contains_key(&blob)) => {
             text(StatusCode::CREATED, "")
         }
         "POST" => {
@@ -223,14 +223,14 @@ fn take(seen: &Seen, content: &mut Content) -> Response {
             going_on(&number)
         }
         "PATCH" => {
-            content.uploads.get_mut(&name).unwrap().extend_from_slice(&seen.body);
+            content.uploads.get_mut(&name).unwrap().extend_from_slice(&request.body);
             going_on(&name)
         }
         _ => {
             let mut bytes = std::mem::take(content.uploads.get_mut(&name).unwrap());
-            bytes.extend_from_slice(&seen.body);
+            bytes.extend_from_slice(&request.body);
             let digest = Digest::of(&bytes).to_string();
-            if parameter(seen, "digest") != Some(digest.clone()) {
+            if parameter(request, "digest") != Some(digest.clone()) {
                 return registry_error(StatusCode::BAD_REQUEST, "DIGEST_INVALID", "provided digest did not match");
             }
             content.blobs.insert(digest, bytes);
@@ -239,13 +239,13 @@ fn take(seen: &Seen, content: &mut Content) -> Response {
     }
 }
 
-/// What an honest registry answers.
-pub(crate) fn good(seen: &Seen, content: &Content) -> Response {
-    if seen.path == "/v2/" {
+/// The response of a well-behaved registry.
+pub(crate) fn good(request: &Seen, content: &Content) -> Response {
+    if request.path == "/v2/" {
         return text(StatusCode::OK, "{}");
     }
-    let name = seen.path.rsplit('/').next().unwrap_or_default();
-    if seen.path.contains("/manifests/") {
+    let name = request.path.rsplit('/').next().unwrap_or_default();
+    if request.path.contains("/manifests/") {
         return match content.manifests.get(name) {
             Some((media_type, bytes)) => Response::builder()
                 .header(header::CONTENT_TYPE, media_type)
@@ -256,13 +256,13 @@ pub(crate) fn good(seen: &Seen, content: &Content) -> Response {
         };
     }
     match content.blobs.get(name) {
-        Some(bytes) => blob_from(bytes, start_of(seen)),
+        Some(bytes) => blob_from(bytes, start_of(request)),
         None => registry_error(StatusCode::NOT_FOUND, "BLOB_UNKNOWN", "blob unknown to registry"),
     }
 }
 
-pub(crate) fn start_of(seen: &Seen) -> usize {
-    let range = seen.range.as_deref().and_then(|range| range.strip_prefix("bytes="));
+pub(crate) fn start_of(request: &Seen) -> usize {
+    let range = request.range.as_deref().and_then(|range| range.strip_prefix("bytes="));
     range.and_then(|range| range.trim_end_matches('-').parse().ok()).unwrap_or(0)
 }
 
@@ -291,7 +291,7 @@ pub(crate) fn part_of(bytes: &[u8], start: usize, sent: usize, silent: bool) -> 
     let piece = Bytes::copy_from_slice(&bytes[start..(start + sent).min(bytes.len())]);
     let first = stream::once(async move { Ok::<_, std::io::Error>(piece) });
     let rest = stream::once(async move {
-        // The piece has to leave before the connection is closed.
+        // Let the chunk be sent before the connection is closed.
         tokio::time::sleep(Duration::from_millis(20)).await;
         if silent {
             std::future::pending::<()>().await;
@@ -323,7 +323,7 @@ pub(crate) fn challenge(value: &str) -> Response {
     response
 }
 
-/// Counts calls, for faults that go away.
+/// Counts calls, for transient faults.
 pub(crate) fn counter() -> impl Fn() -> usize + Send + Sync {
     let count = AtomicUsize::new(0);
     move || count.fetch_add(1, Ordering::Relaxed)
@@ -342,7 +342,7 @@ pub(crate) fn archive(entries: &[(&str, Option<&[u8]>)]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// An archive of one entry as it would be refused by honest writers.
+/// An archive with entries that a well-behaved tar writer would reject.
 pub(crate) fn raw_archive(entries: &[(tar::EntryType, &str, &str)]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (kind, name, link) in entries {
@@ -393,13 +393,13 @@ pub(crate) struct Store {
 }
 
 pub(crate) fn store() -> Store {
-    // In memory: a busy disk would make the tests wait for others' data.
+    // Prefer a tmpfs: on a busy disk, the tests would wait for other processes' writes.
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let store = ImageStore::open(directory.path()).unwrap();
     Store { directory, store }
 }
 
-/// A store on a file system of its own, of so many bytes.
+/// A store on a separate file system of limited size.
 pub(crate) struct SmallStore {
     directory: tempfile::TempDir,
     pub store: ImageStore,
@@ -435,7 +435,7 @@ impl Store {
         std::fs::read_dir(self.directory.path().join(directory)).unwrap().count()
     }
 
-    /// Nothing of an image is here, and no unfinished file either.
+    /// Asserts that the store has no image data and no temporary files.
     #[track_caller]
     pub(crate) fn assert_untouched(&self) {
         assert!(self.store.list().unwrap().is_empty());
@@ -443,8 +443,8 @@ impl Store {
     }
 }
 
-/// Options for a registry that answers in the end: this process may stand still for some seconds, and what is asked for again
-/// after that would count.
+/// Options for a registry that eventually responds. The timeouts allow for this process stalling for some seconds, since retries would
+/// change the request counts.
 pub(crate) fn options() -> PullOptions {
     PullOptions {
         platform: "linux/amd64".parse().unwrap(),
@@ -462,7 +462,7 @@ pub(crate) fn options() -> PullOptions {
     }
 }
 
-/// The same for one that falls silent.
+/// Options with short timeouts, for a registry that stops responding.
 pub(crate) fn hasty() -> PullOptions {
     let mut options = options();
     options.settings.timeouts.connect = Duration::from_secs(3);
@@ -470,7 +470,7 @@ pub(crate) fn hasty() -> PullOptions {
     options
 }
 
-/// Remembers what was told.
+/// Records progress events.
 #[derive(Default)]
 pub(crate) struct Recorder {
     events: Mutex<Vec<LayerEvent>>,

@@ -93,7 +93,7 @@ impl Transport {
         let mut scopes: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
         let resource = |scope: &str| scope.rsplit_once(':').map(|(resource, _actions)| resource.to_owned());
         for scope in scope.unwrap_or_default().split_whitespace() {
-            if scopes.iter().all(|own| resource(own) != resource(scope)) {
+            if scopes.iter().all(|existing| resource(existing) != resource(scope)) {
                 scopes.push(scope);
             }
         }
@@ -127,14 +127,14 @@ impl Transport {
         let mut form = server.url.clone();
         form.query_pairs_mut().clear().extend_pairs(fields.into_iter().chain(service).chain(scope));
         let body = RequestBody::bytes(form.query().unwrap_or_default().to_owned());
-        let mut place = server.clone();
+        let mut scoped_url = server.clone();
         for _ in 0..=super::REDIRECTS_MAX {
-            let request = self.http_client_for(&place).post(place.url.clone());
+            let request = self.http_client_for(&scoped_url).post(scoped_url.url.clone());
             let request = body.attach_to_request(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"));
             let response = self.send_with_timeout(request, "a token", None).await?;
             match self.location_header_url(&response) {
                 Ok(next) if response.status().is_redirection() && next.url.origin() == server.url.origin() => {
-                    place = next
+                    scoped_url = next
                 }
                 _ => return Ok(response),
             }
