@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn generate_schema_tables(now: &DescriptorPool, earlier: &[DescriptorPool]) -> Result<String, Box<dyn Error>> {
     let first = now.get_message_by_name("skep.v1.StoreTransaction").ok_or("there is no StoreTransaction")?;
     let mut found = vec![first];
-    let mut places = BTreeMap::from([(found[0].full_name().to_owned(), 0)]);
+    let mut indexes = BTreeMap::from([(found[0].full_name().to_owned(), 0)]);
     let mut text = format!("pub(crate) const LEVEL: u32 = {};\nstatic MESSAGES: &[Message] = &[\n", earlier.len());
     let mut at = 0;
     while let Some(message) = found.get(at).cloned() {
@@ -43,11 +43,11 @@ fn generate_schema_tables(now: &DescriptorPool, earlier: &[DescriptorPool]) -> R
         for field in message.fields() {
             let kind = match field.kind() {
                 Kind::Message(inner) => {
-                    let place = *places.entry(inner.full_name().to_owned()).or_insert(found.len());
-                    if place == found.len() {
+                    let index = *indexes.entry(inner.full_name().to_owned()).or_insert(found.len());
+                    if index == found.len() {
                         found.push(inner);
                     }
-                    format!("Kind::Message({place})")
+                    format!("Kind::Message({index})")
                 }
                 Kind::Enum(values) => {
                     let since = |number| {

@@ -14,12 +14,12 @@ const SIZES: [usize; 3] = [10, 100, 1000];
 /// Tasks of each service, and services for each node.
 const TASKS: usize = 100;
 const SMALL: u64 = 10;
-/// So many small services are made; the median is told.
+/// The number of small services to create; the median time is reported.
 const SMALL_SERVICES: usize = 9;
 
 fn main() -> ExitCode {
-    let asked: Result<Vec<usize>, _> = std::env::args().skip(1).map(|size| size.parse()).collect();
-    let sizes = match asked {
+    let requested: Result<Vec<usize>, _> = std::env::args().skip(1).map(|size| size.parse()).collect();
+    let sizes = match requested {
         Ok(sizes) if sizes.is_empty() => SIZES.to_vec(),
         Ok(sizes) if sizes.iter().all(|size| *size > 1) => sizes,
         _ => {
@@ -74,12 +74,12 @@ fn row(nodes: usize) -> Result<(), String> {
     let mut few = Traffic::default();
     for index in 0..SMALL_SERVICES {
         let name = format!("small{index}");
-        let made = time(|| {
+        let create_time = time(|| {
             swarm.add_service_with_network(&name, SMALL)?;
             swarm.settle();
             Ok::<_, tonic::Status>(())
         });
-        small.push(made.map_err(refused)?);
+        small.push(create_time.map_err(refused)?);
         expect("of the small service's tasks are up", swarm.world.up(&name).len() as u64, SMALL)?;
         few = swarm.traffic();
     }
@@ -91,14 +91,14 @@ fn row(nodes: usize) -> Result<(), String> {
     })?;
     expect("tasks wait", swarm.world.waiting(), 0)?;
     let moved = swarm.traffic();
-    // At the worst, a client comes behind what all nodes report and behind the first decision of every brain.
+    // In the worst case, a client's write queues behind every node's report and every reconciler's first decision.
     let written = time(|| {
         swarm.change_leader();
         swarm.lead();
         swarm.add_service("after", 0).map_err(refused)
     })?;
-    // Until it has told every node what it has to do, and has nothing left to decide.
-    let told = time(|| {
+    // The time until the new leader has sent every node its assignments and has nothing left to reconcile.
+    let converge_time = time(|| {
         swarm.settle();
         Ok::<_, String>(())
     })?;
@@ -117,31 +117,31 @@ fn row(nodes: usize) -> Result<(), String> {
         ms(lost),
         kib(&moved),
         format!("{:.2} s", written.as_secs_f64()),
-        format!("{:.2} s", (written + told).as_secs_f64()),
+        format!("{:.2} s", (written + converge_time).as_secs_f64()),
         mib(&all_again),
         format!("{} MiB", peak_memory() >> 20),
     );
     Ok(())
 }
 
-fn expect<T: PartialEq + std::fmt::Display>(what: &str, found: T, expected: T) -> Result<(), String> {
-    if found == expected { Ok(()) } else { Err(format!("{found} {what}, not {expected}")) }
+fn expect<T: PartialEq + std::fmt::Display>(noun: &str, found: T, expected: T) -> Result<(), String> {
+    if found == expected { Ok(()) } else { Err(format!("{found} {noun}, not {expected}")) }
 }
 
-/// How long `work` computes.
+/// The CPU time that `work` takes.
 fn time<E>(work: impl FnOnce() -> Result<(), E>) -> Result<Duration, E> {
     let before = computed();
     work()?;
     Ok(computed().saturating_sub(before))
 }
 
-/// Time that this thread has had the processor.
+/// This thread's CPU time.
 fn computed() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|nanoseconds| nanoseconds.parse().ok()).unwrap_or_default())
 }
 
-/// The most memory that this process has had, in bytes.
+/// This process's peak memory use, in bytes.
 fn peak_memory() -> u64 {
     let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));

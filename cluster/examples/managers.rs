@@ -12,7 +12,7 @@ use std::time::Instant;
 use skep_cluster::sim::managers::live;
 use tracing_subscriber::EnvFilter;
 
-/// What tokio and the hash maps of std take for chance, from the seed.
+/// Seeded randomness for tokio and the hash maps of std.
 mod chance {
     use std::cell::Cell;
     use std::fs::File;
@@ -22,7 +22,7 @@ mod chance {
         static STATE: Cell<Option<u64>> = const { Cell::new(None) };
     }
 
-    /// What this thread draws from here on follows from `seed`.
+    /// Derives all further random numbers on this thread from `seed`.
     pub(crate) fn begin(seed: u64) {
         STATE.set(Some(seed));
     }
@@ -31,7 +31,7 @@ mod chance {
     #[allow(unsafe_code, reason = "std has no other way to be given its chance")]
     #[unsafe(no_mangle)]
     extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
-        // SAFETY: whoever calls getrandom(2) has a buffer of this length, and nobody else writes to it meanwhile.
+        // SAFETY: the caller of getrandom(2) passes a buffer of this length, which nothing else writes to during the call.
         let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
         let Some(mut state) = STATE.get() else {
             return File::open("/dev/urandom").and_then(|mut file| file.read(bytes)).map_or(-1, usize::cast_signed);
@@ -53,14 +53,14 @@ fn number(at: usize, otherwise: u64) -> Result<u64, String> {
 }
 
 fn main() -> ExitCode {
-    let told = match (number(1, 1), number(2, 1)) {
+    let report = match (number(1, 1), number(2, 1)) {
         (Ok(seed), Ok(1)) => run_seed(seed),
         (Ok(first), Ok(count)) => many(first, count),
         (Err(reason), _) | (_, Err(reason)) => Err(reason),
     };
-    match told {
-        Ok(told) => {
-            println!("{told}");
+    match report {
+        Ok(report) => {
+            println!("{report}");
             ExitCode::SUCCESS
         }
         Err(reason) => {
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// In a thread that has drawn nothing yet.
+/// Runs one seed in a fresh thread, which has drawn no random numbers yet.
 pub(crate) fn run_seed(seed: u64) -> Result<String, String> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
@@ -79,16 +79,16 @@ pub(crate) fn run_seed(seed: u64) -> Result<String, String> {
         live(seed)
     });
     match lived.join() {
-        Ok(Ok(life)) => Ok(format!("seed {seed}: {life}")),
+        Ok(Ok(summary)) => Ok(format!("seed {seed}: {summary}")),
         Ok(Err(reason)) => Err(format!("seed {seed}: {reason}\nAgain: make sim-managers SEED={seed}")),
         Err(_) => Err(format!("seed {seed}: a part of it has panicked\nAgain: make sim-managers SEED={seed}")),
     }
 }
 
-/// Each in a process that has drawn nothing yet.
+/// Runs each seed in a fresh process, which has drawn no random numbers yet.
 fn many(first: u64, count: u64) -> Result<String, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let (next, failed, began) = (AtomicU64::new(first), AtomicU64::new(0), Instant::now());
+    let (next, failed, started) = (AtomicU64::new(first), AtomicU64::new(0), Instant::now());
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -112,7 +112,7 @@ fn many(first: u64, count: u64) -> Result<String, String> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         (0..threads).for_each(|_| drop(scope.spawn(work)));
     });
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     match failed.into_inner() {
         0 => Ok(format!("{count} seeds from {first} on have held, in {seconds:.1} s")),
         number => Err(format!("{number} of {count} seeds from {first} on have not held")),

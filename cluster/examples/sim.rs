@@ -12,9 +12,9 @@ use std::time::Instant;
 use skep_cluster::model::{NodeAvailability, UpdateConfig};
 use skep_cluster::sim::{Fate, World, image, on_network, published, replicated, scale};
 
-/// Rounds that the swarm has to become what is asked for.
+/// The number of rounds within which the swarm must converge.
 const HEALING: usize = 3600;
-/// Tasks that are reached from outside.
+/// The number of tasks behind a published port.
 const FRONT: u64 = 20;
 const IMAGES: [&str; 3] = ["web:1", "web:2", "web:bad"];
 
@@ -44,31 +44,31 @@ fn run() -> Result<bool, String> {
     let seed = number(3, 1)?;
     let rounds = number(4, 120)?;
     println!("{nodes} nodes, {tasks} tasks, seed {seed}, {rounds} rounds of faults");
-    let began = Instant::now();
+    let started = Instant::now();
     let mut world = World::new(nodes, seed);
     world.set_fate("web:bad", Fate::Fails);
     world.add_network("app", false);
-    // A tenth at a time, or a bad image would take hours to show.
+    // Update a tenth of the tasks at a time, or a bad image would take hours to show.
     let mut spec = replicated(tasks, IMAGES[0]);
     spec.update = Some(UpdateConfig { parallelism: tasks / 10 + 1, ..UpdateConfig::default() });
     world.add_service("web", spec).map_err(|status| status.message().to_owned())?;
-    // A network of the default size has not many more addresses than its nodes' balancers need.
+    // A network of the default size has few addresses beyond those that its nodes' load balancers need.
     let front = published(on_network(replicated(FRONT, "front:1"), "app"), 8080);
     world.add_service("front", front).map_err(|status| status.message().to_owned())?;
     for round in 1..=rounds {
         world.tick();
-        // Faults come in bursts, so that the swarm sometimes gets somewhere in between.
+        // Faults come in bursts, so that the swarm can sometimes make progress in between.
         if world.below(4) == 0 {
-            let told = fault(&mut world, nodes, tasks);
-            println!("{round:5}  {told:44} {}", state(&world));
+            let description = fault(&mut world, nodes, tasks);
+            println!("{round:5}  {description:44} {}", state(&world));
         }
     }
     for node in (0..nodes).map(|index| format!("node{index}")) {
         world.heal(&node);
-        ask(world.set_availability(&node, NodeAvailability::Active));
+        error_suffix(world.set_availability(&node, NodeAvailability::Active));
     }
-    ask(world.update_service("web", image("web:3")));
-    ask(world.update_service("web", scale(tasks)));
+    error_suffix(world.update_service("web", image("web:3")));
+    error_suffix(world.update_service("web", scale(tasks)));
     println!("       every node is back, and web:3 is wanted");
     let healed = (1..=HEALING).find(|_| {
         world.tick();
@@ -83,14 +83,14 @@ fn run() -> Result<bool, String> {
         "       {} tasks were together in a place, {} transactions, {:.1} s",
         world.doubles.len(),
         world.transactions(),
-        began.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
     Ok(healed.is_some())
 }
 
-/// A refusal is an answer like any other here.
-fn ask(answer: Result<(), tonic::Status>) -> String {
-    answer.err().map(|status| format!(": {}", status.message())).unwrap_or_default()
+/// Formats a request's error, if any; rejections are normal in the simulation.
+fn error_suffix(response: Result<(), tonic::Status>) -> String {
+    response.err().map(|status| format!(": {}", status.message())).unwrap_or_default()
 }
 
 fn fault(world: &mut World, nodes: usize, tasks: u64) -> String {
@@ -104,16 +104,16 @@ fn fault(world: &mut World, nodes: usize, tasks: u64) -> String {
             world.heal(&node);
             format!("{node} is in touch")
         }
-        2 => format!("{node} is drained{}", ask(world.set_availability(&node, NodeAvailability::Drain))),
-        3 => format!("{node} takes tasks{}", ask(world.set_availability(&node, NodeAvailability::Active))),
+        2 => format!("{node} is drained{}", error_suffix(world.set_availability(&node, NodeAvailability::Drain))),
+        3 => format!("{node} takes tasks{}", error_suffix(world.set_availability(&node, NodeAvailability::Active))),
         4 => {
             let name = IMAGES[world.below(IMAGES.len())];
-            format!("web becomes {name}{}", ask(world.update_service("web", image(name))))
+            format!("web becomes {name}{}", error_suffix(world.update_service("web", image(name))))
         }
         _ => {
-            let most = usize::try_from(tasks).unwrap_or(usize::MAX);
-            let replicas = world.below(most.saturating_add(1)) as u64;
-            format!("web is scaled to {replicas}{}", ask(world.update_service("web", scale(replicas))))
+            let max_replicas = usize::try_from(tasks).unwrap_or(usize::MAX);
+            let replicas = world.below(max_replicas.saturating_add(1)) as u64;
+            format!("web is scaled to {replicas}{}", error_suffix(world.update_service("web", scale(replicas))))
         }
     }
 }

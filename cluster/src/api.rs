@@ -9,7 +9,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_direction_of_each_pair_has_its_own_key() {
+    fn esp_key_is_distinct_per_node_pair_and_direction() {
         let nodes = [Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2), Ipv4Addr::new(10, 0, 0, 3)];
         let key = |secret: &str| NetworkKey { secret: secret.to_owned(), ..NetworkKey::default() };
         let mut seen = std::collections::BTreeSet::new();

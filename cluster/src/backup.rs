@@ -26,7 +26,7 @@ const MAGIC: &[u8; 8] = b"SKEPSNP1";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Description {
-    /// The swarm.
+    /// The swarm's ID.
     #[serde(rename = "ClusterID")]
     pub cluster_id: String,
     /// The state's version; greater than that of every earlier state.
@@ -52,8 +52,8 @@ fn corrupt_error(reason: &str) -> Error {
     Error::bad_argument(format!("invalid swarm snapshot: {reason}"))
 }
 
-fn sha256_hex(sealed: &[u8]) -> String {
-    digest(&SHA256, sealed).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+fn sha256_hex(ciphertext: &[u8]) -> String {
+    digest(&SHA256, ciphertext).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn parse_snapshot_key(bytes: &[u8]) -> Result<DiskKey, Error> {
@@ -82,13 +82,13 @@ pub(crate) fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i
         sha256: String::new(),
     };
     let internal = |error: &dyn std::error::Error| Error::new(ErrorKind::Internal, error.to_string());
-    let sealed = parse_snapshot_key(key_bytes)?
+    let ciphertext = parse_snapshot_key(key_bytes)?
         .encrypt(MAGIC, view.to_snapshot().encode_to_vec())
         .map_err(|error| internal(&error))?;
-    description.sha256 = sha256_hex(&sealed);
+    description.sha256 = sha256_hex(&ciphertext);
     let description = serde_json::to_vec(&description).map_err(|error| internal(&error))?;
     let length = u32::try_from(description.len()).map_err(|error| internal(&error))?;
-    Ok([MAGIC.as_slice(), &length.to_le_bytes(), &description, &sealed].concat())
+    Ok([MAGIC.as_slice(), &length.to_le_bytes(), &description, &ciphertext].concat())
 }
 
 /// The description and the encrypted state, after verifying the checksum.
@@ -98,13 +98,13 @@ fn split_and_verify(file: &[u8]) -> Result<(Description, &[u8]), Error> {
         let length = u32::from_le_bytes(length.try_into().ok()?);
         rest.split_at_checked(usize::try_from(length).ok()?)
     });
-    let (description, sealed) = parts.ok_or_else(|| corrupt_error("the file is truncated"))?;
+    let (description, ciphertext) = parts.ok_or_else(|| corrupt_error("the file is truncated"))?;
     let description: Description =
         serde_json::from_slice(description).map_err(|_| corrupt_error("its description cannot be read"))?;
-    if sha256_hex(sealed) != description.sha256 {
+    if sha256_hex(ciphertext) != description.sha256 {
         return Err(corrupt_error("checksum mismatch"));
     }
-    Ok((description, sealed))
+    Ok((description, ciphertext))
 }
 
 /// Describes a snapshot file. With its key, also verifies that it is usable.
@@ -123,8 +123,8 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 /// # Errors
 /// As [`describe`].
 pub(crate) fn decrypt_snapshot(file: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
-    let (_, sealed) = split_and_verify(file)?;
-    let plain = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, sealed);
+    let (_, ciphertext) = split_and_verify(file)?;
+    let plain = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, ciphertext);
     let plain = plain.map_err(|_| Error::bad_argument("the snapshot was encrypted with another key"))?;
     let snapshot: StoreSnapshot =
         crate::raft::read_whole(&plain).map_err(|error| Error::new(ErrorKind::NotSupported, error.to_string()))?;
@@ -146,9 +146,9 @@ mod tests {
         view
     }
 
-    /// People keep such files. With `SKEP_GOLDEN=write` one is made where there is none.
+    /// Users keep snapshot files across releases. `SKEP_GOLDEN=write` creates the golden file if it is missing.
     #[test]
-    fn what_another_release_has_saved_is_opened() {
+    fn swarm_snapshot_from_earlier_release_is_readable() {
         let (path, key) = (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/saved"), [7; 32]);
         if std::env::var("SKEP_GOLDEN").is_ok_and(|mode| mode == "write") && !std::path::Path::new(path).exists() {
             std::fs::write(path, encode_encrypted_snapshot(&state(), &key, 5).unwrap()).unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_state_is_read_again_with_its_key_and_every_damage_is_told() {
+    fn swarm_snapshot_round_trips_and_rejects_wrong_key_or_corruption() {
         let (view, key) = (state(), new_key());
         let file = encode_encrypted_snapshot(&view, &key, 5).unwrap();
         assert!(!file.windows(6).any(|window| window == b"secret"));

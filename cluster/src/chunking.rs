@@ -54,35 +54,38 @@ pub(crate) fn page_of_tasks<'a>(
     after: Option<&str>,
 ) -> ListTasksResponse {
     let is_left = |task: &&Arc<model::Task>| after.is_none_or(|after| task.id.as_str() > after);
-    let mut left: Vec<&Arc<model::Task>> = tasks.filter(is_left).collect();
-    left.sort_unstable_by_key(|task| &task.id);
-    let mut room = if after.is_some() { PART_BYTES } else { usize::MAX };
-    let mut told: Vec<Task> = Vec::new();
-    for task in &left {
-        if room == 0 {
+    let mut remaining: Vec<&Arc<model::Task>> = tasks.filter(is_left).collect();
+    remaining.sort_unstable_by_key(|task| &task.id);
+    let mut budget = if after.is_some() { PART_BYTES } else { usize::MAX };
+    let mut page: Vec<Task> = Vec::new();
+    for task in &remaining {
+        if budget == 0 {
             break;
         }
         let task = Task::from(model::Task::clone(task));
-        room = room.saturating_sub(task.encoded_len());
-        told.push(task);
+        budget = budget.saturating_sub(task.encoded_len());
+        page.push(task);
     }
-    ListTasksResponse { more: told.len() < left.len(), tasks: told }
+    ListTasksResponse { more: page.len() < remaining.len(), tasks: page }
 }
 
 /// Splits each response into chunks.
-pub(crate) fn split_responses<T: Chunked>(answers: ResponseStream<T>) -> ResponseStream<T> {
-    answers.map_ok(|answer| stream::iter(into_chunks(answer).into_iter().map(Ok::<T, Error>))).try_flatten().boxed()
+pub(crate) fn split_responses<T: Chunked>(responses: ResponseStream<T>) -> ResponseStream<T> {
+    responses
+        .map_ok(|response| stream::iter(into_chunks(response).into_iter().map(Ok::<T, Error>)))
+        .try_flatten()
+        .boxed()
 }
 
 fn into_chunks<T: Chunked>(mut part: T) -> Vec<T> {
-    let (mut parts, mut room) = (Vec::new(), PART_BYTES);
+    let (mut parts, mut budget) = (Vec::new(), PART_BYTES);
     for task in mem::take(part.tasks()) {
-        if room == 0 {
+        if budget == 0 {
             *part.more() = true;
             parts.push(mem::take(&mut part));
-            room = PART_BYTES;
+            budget = PART_BYTES;
         }
-        room = room.saturating_sub(task.encoded_len());
+        budget = budget.saturating_sub(task.encoded_len());
         part.tasks().push(task);
     }
     parts.push(part);
@@ -92,12 +95,12 @@ fn into_chunks<T: Chunked>(mut part: T) -> Vec<T> {
 /// Reassembles the responses that [`split_responses`] divided. A response whose last chunk never arrives is dropped.
 pub(crate) fn reassemble_responses<T: Chunked>(parts: ResponseStream<T>) -> ResponseStream<T> {
     let next = |mut parts: ResponseStream<T>| async move {
-        let Some(mut answer) = parts.try_next().await? else { return Ok(None) };
-        while *answer.more() {
+        let Some(mut response) = parts.try_next().await? else { return Ok(None) };
+        while *response.more() {
             let Some(part) = parts.try_next().await? else { return Ok(None) };
-            answer.add(part);
+            response.add(part);
         }
-        Ok::<_, Error>(Some((answer, parts)))
+        Ok::<_, Error>(Some((response, parts)))
     };
     stream::try_unfold(parts, next).boxed()
 }
@@ -114,35 +117,35 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_had_part_by_part_and_at_once_by_an_earlier_release() {
+    fn task_list_is_paginated_except_for_older_clients() {
         let tasks: Vec<_> = (0..30).rev().map(|number| Arc::new(task(number, 400 << 10))).collect();
-        let whole = page_of_tasks(tasks.iter(), None);
-        assert_eq!((whole.tasks.len(), whole.more), (30, false));
-        let (mut answer, mut calls) = (page_of_tasks(tasks.iter(), Some("")), 1);
-        while answer.more {
-            let part = page_of_tasks(tasks.iter(), answer.tasks.last().map(|task| task.id.as_str()));
+        let unpaged = page_of_tasks(tasks.iter(), None);
+        assert_eq!((unpaged.tasks.len(), unpaged.more), (30, false));
+        let (mut response, mut calls) = (page_of_tasks(tasks.iter(), Some("")), 1);
+        while response.more {
+            let part = page_of_tasks(tasks.iter(), response.tasks.last().map(|task| task.id.as_str()));
             assert!(part.encoded_len() < PART_BYTES + (512 << 10));
-            answer.add(part);
+            response.add(part);
             calls += 1;
         }
-        assert_eq!((answer, calls), (whole, 3));
+        assert_eq!((response, calls), (unpaged, 3));
         assert_eq!(page_of_tasks(std::iter::empty(), Some("")), ListTasksResponse::default());
     }
 
     #[tokio::test]
-    async fn what_is_followed_comes_in_parts_and_is_whole_behind_the_client() {
-        let answer = |tasks: usize, bytes| WatchServiceResponse {
+    async fn watch_responses_are_chunked_and_reassembled_by_client() {
+        let response = |tasks: usize, bytes| WatchServiceResponse {
             service: Some(Service { id: "s".into(), ..Service::default() }),
             tasks: (0..tasks).map(|number| task(number, bytes).into()).collect(),
             ..WatchServiceResponse::default()
         };
-        let told = [answer(25, 400 << 10), answer(0, 0), answer(2, 1)];
-        let sent = || split_responses(stream::iter(told.clone().map(Ok)).boxed());
+        let responses = [response(25, 400 << 10), response(0, 0), response(2, 1)];
+        let sent = || split_responses(stream::iter(responses.clone().map(Ok)).boxed());
         let parts: Vec<WatchServiceResponse> = sent().try_collect().await.unwrap();
         assert_eq!(parts.iter().map(|part| part.more).collect::<Vec<_>>(), [true, true, false, false, false]);
         assert!(parts.iter().all(|part| part.encoded_len() < PART_BYTES + (512 << 10)));
         let read: Vec<WatchServiceResponse> = reassemble_responses(sent()).try_collect().await.unwrap();
-        assert_eq!(read, told);
+        assert_eq!(read, responses);
         let broken: Vec<WatchServiceResponse> =
             reassemble_responses(sent().take(2).boxed()).try_collect().await.unwrap();
         assert!(broken.is_empty(), "its end has not come");

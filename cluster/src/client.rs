@@ -61,7 +61,7 @@ pub(crate) const TARGET_NODE: &str = "skep-node";
 
 /// Only tasks are chunked: any other list is a single response, with up to two specifications per service.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
-/// The largest request that the managers take.
+/// The largest request that the managers accept.
 pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// A response stream that lasts until the agent ends it or it is dropped.
@@ -76,7 +76,7 @@ pub enum ClientError {
          and try again."
     )]
     NotRunning,
-    /// The socket is there, but cannot be used.
+    /// The socket exists, but cannot be used.
     #[error("cannot connect to the agent at {path}")]
     Connect {
         /// The socket.
@@ -118,7 +118,7 @@ impl Client {
     /// [`ClientError::NotRunning`] if no agent is listening; another variant if an agent should be there but is
     /// unreachable.
     pub async fn connect(socket: &Path) -> Result<Self, ClientError> {
-        // The first connection is made here, which tells apart what tonic reports as one.
+        // Open the first connection here, to distinguish errors that tonic would report alike.
         let mut first = match UnixStream::connect(socket).await {
             Ok(stream) => Some(stream),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -156,7 +156,7 @@ impl Client {
         ImagesClient::new(self.channel.clone())
     }
 
-    /// A service with its tasks, now and at every change.
+    /// Streams a service and its tasks: the current state, then every change.
     ///
     /// # Errors
     /// The manager rejects the request; the stream ends with [`ErrorKind::NoQuorum`] on a leader change.
@@ -206,10 +206,11 @@ impl Client {
     pub async fn open_tunnel(&self, task: &str, end: TunnelEnd) -> Result<Tunnel, OpenError> {
         let (sender, receiver) = mpsc::channel(tunnel::SEND_QUEUE_DEPTH);
         let target = TunnelTarget { r#ref: task.to_owned(), end: Some(end.into()) };
-        // There is room for it.
+        // Cannot fail: the channel has free capacity.
         let _ = sender.try_send(tunnel::tunnel_message(Part::Open(target)));
-        let answer = self.control_api_client().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
-        let mut parts = answer.into_inner();
+        let response =
+            self.control_api_client().open_tunnel(ReceiverStream::new(receiver)).await.map_err(Error::from)?;
+        let mut parts = response.into_inner();
         match parts.message().await.map_err(Error::from)?.and_then(|first| first.part) {
             Some(Part::Opened(opened)) => Ok(Tunnel { opened, parts: parts.boxed(), sender }),
             Some(Part::Failed(failed)) => {
@@ -268,38 +269,38 @@ calls! {
     control_api_client update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
     /// The key that unlocks managers after a restart.
     control_api_client get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
-    /// Makes a join token with limits.
+    /// Creates a join token with limits.
     control_api_client create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
     /// Revokes such a token.
     control_api_client remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
     /// All nodes.
     control_api_client list_nodes(ListNodesRequest) -> ListNodesResponse;
-    /// One node, by id, host name or the beginning of an id.
+    /// Gets a node by ID, host name or ID prefix.
     control_api_client get_node(GetNodeRequest) -> GetNodeResponse;
     /// Changes a node's specification.
     control_api_client update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     /// Removes a node that is down.
     control_api_client remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
-    /// Makes a service.
+    /// Creates a service.
     control_api_client create_service(CreateServiceRequest) -> CreateServiceResponse;
     /// All services, with the number of their tasks.
     control_api_client list_services(ListServicesRequest) -> ListServicesResponse;
-    /// One service, by id, name or the beginning of an id.
+    /// Gets a service by ID, name or ID prefix.
     control_api_client get_service(GetServiceRequest) -> GetServiceResponse;
-    /// Changes a service's specification, or goes back to the previous one.
+    /// Updates a service's specification, or rolls back to the previous one.
     control_api_client update_service(UpdateServiceRequest) -> UpdateServiceResponse;
     /// Removes a service.
     control_api_client remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
     control_api_client rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
     /// Dry run: why changes would be rejected, and what changes of secrets and configs would replace.
     control_api_client try_changes(TryChangesRequest) -> TryChangesResponse;
-    /// One task, by id, name or the beginning of an id.
+    /// Gets a task by ID, name or ID prefix.
     control_api_client get_task(GetTaskRequest) -> GetTaskResponse;
-    /// Makes a network.
+    /// Creates a network.
     control_api_client create_network(CreateNetworkRequest) -> CreateNetworkResponse;
     /// All networks.
     control_api_client list_networks(ListNetworksRequest) -> ListNetworksResponse;
-    /// One network with what is on it, by id, name or the beginning of an id.
+    /// Gets a network and everything attached to it, by ID, name or ID prefix.
     control_api_client get_network(GetNetworkRequest) -> GetNetworkResponse;
     /// Removes an unused network.
     control_api_client remove_network(RemoveNetworkRequest) -> RemoveNetworkResponse;
@@ -323,18 +324,18 @@ calls! {
 }
 
 impl Client {
-    /// Tasks, of some services or nodes or of all.
+    /// Lists tasks, optionally filtered by service or node.
     ///
     /// # Errors
     /// The manager rejects the request; [`ErrorKind::Unavailable`] if the agent exits during the call.
     pub async fn list_tasks(&self, request: ListTasksRequest) -> Result<ListTasksResponse, Error> {
-        let mut answer = ListTasksResponse { more: true, ..ListTasksResponse::default() };
-        while answer.more {
-            let last = answer.tasks.last().map(|task| task.id.clone()).unwrap_or_default();
+        let mut response = ListTasksResponse { more: true, ..ListTasksResponse::default() };
+        while response.more {
+            let last = response.tasks.last().map(|task| task.id.clone()).unwrap_or_default();
             let request = ListTasksRequest { after_id: Some(last), ..request.clone() };
-            answer.add(self.control_api_client().list_tasks(request).await?.into_inner());
+            response.add(self.control_api_client().list_tasks(request).await?.into_inner());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// The images of services, and which nodes have them.
@@ -380,7 +381,7 @@ fn check_request_size(method: &str, bytes: usize) -> Result<(), Error> {
 fn into_response_stream<T: Send + 'static>(
     response: Result<Response<tonic::Streaming<T>>, Status>,
 ) -> Result<Answers<T>, Error> {
-    Ok(response?.into_inner().map(|answer| answer.map_err(Error::from)).boxed())
+    Ok(response?.into_inner().map(|message| message.map_err(Error::from)).boxed())
 }
 
 #[cfg(test)]
@@ -402,7 +403,7 @@ mod tests {
     use crate::timing::Timing;
 
     #[tokio::test]
-    async fn services_are_listed_that_are_large_together() {
+    async fn client_lists_services_whose_total_size_exceeds_64_mib() {
         let store = Arc::new(MemoryStore::new());
         for number in 0..140 {
             let mut service = Service { id: format!("s{number}").into(), ..Service::default() };
@@ -410,9 +411,9 @@ mod tests {
             service.spec.task.container.env = vec!["x".repeat(500_000)];
             store.propose(vec![create(service)]).await.unwrap();
         }
-        let (surroundings, stop) = (AgentEnv::system(), CancellationToken::new());
-        let logs = LogBroker::new(store.clone(), surroundings.clone(), stop.clone());
-        let control = ControlService::new(store, None, logs, Timing::default(), surroundings, stop);
+        let (env, stop) = (AgentEnv::system(), CancellationToken::new());
+        let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
+        let control = ControlService::new(store, None, logs, Timing::default(), env, stop);
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("socket");
         let callers = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());

@@ -91,8 +91,8 @@ impl Service {
 
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `update_skips_slot`")]
-    pub fn passes_over(&self, place: &TaskSlot, node: &Node) -> bool {
-        self.update_skips_slot(place, node)
+    pub fn passes_over(&self, slot: &TaskSlot, node: &Node) -> bool {
+        self.update_skips_slot(slot, node)
     }
 }
 

@@ -55,12 +55,12 @@ impl dyn Clock {
     /// # Errors
     /// If the timeout expires.
     pub(crate) async fn timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
-        let late = self.sleep(limit);
+        let timer = self.sleep(limit);
         // Biased: work that finished in time counts, even if it is polled only after the deadline.
         tokio::select! {
             biased;
             output = work => Ok(output),
-            () = late => Err(Elapsed),
+            () = timer => Err(Elapsed),
         }
     }
 }
@@ -77,7 +77,7 @@ pub trait Chance: Debug + Send + Sync + 'static {
 
     /// A uniformly distributed value in `range`.
     fn within(&self, range: Range<f64>) -> f64 {
-        // As many bits as a double has.
+        // Use 53 bits, the precision of an `f64`.
         #[allow(clippy::cast_precision_loss)]
         let fraction = (self.number() >> 11) as f64 / (1u64 << 53) as f64;
         range.start + (range.end - range.start) * fraction
@@ -93,21 +93,21 @@ pub trait Threads: Debug + Send + Sync + 'static {
     fn begin(&self, work: Work);
 }
 
-/// Passes `work` to `begin` at once and returns a receiver for its result, which fails if the work does not complete.
+/// Passes `work` to `spawn` at once and returns a receiver for its result, which fails if the work does not complete.
 pub(crate) fn spawn_with_result_channel<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-    begin: impl FnOnce(Work),
+    spawn: impl FnOnce(Work),
 ) -> oneshot::Receiver<T> {
     let (sender, receiver) = oneshot::channel();
     // The receiver may have been dropped.
-    begin(Box::new(move || drop(sender.send(work()))));
+    spawn(Box::new(move || drop(sender.send(work()))));
     receiver
 }
 
 /// The clock, random number generator, thread pool and metrics. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AgentEnv {
-    /// Time.
+    /// The time source.
     pub clock: Arc<dyn Clock>,
     /// Random numbers.
     pub chance: Arc<dyn Chance>,
@@ -120,8 +120,8 @@ pub struct AgentEnv {
 impl AgentEnv {
     /// The real system environment.
     pub fn system() -> Self {
-        let (clock, chance, threads) = (Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemThreads));
-        Self { clock, chance, threads, measures: AgentMetrics::default() }
+        let (clock, rng, threads) = (Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemThreads));
+        Self { clock, chance: rng, threads, measures: AgentMetrics::default() }
     }
 
     /// Registers the agent's loops in `liveness`.
@@ -151,8 +151,8 @@ impl AgentEnv {
 
     /// A simulated environment.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn simulated(clock: Arc<dyn Clock>, chance: Arc<dyn Chance>) -> Self {
-        Self { clock, chance, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
+    pub(crate) fn simulated(clock: Arc<dyn Clock>, rng: Arc<dyn Chance>) -> Self {
+        Self { clock, chance: rng, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
     }
 }
 
@@ -177,17 +177,19 @@ impl Clock for SystemClock {
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // The monotonic clock stops during suspend and ignores changes to the wall clock.
-            while let Ok(left) = time.duration_since(SystemTime::now()).map(|left| left.min(WALL_CLOCK_POLL_INTERVAL)) {
-                if left.is_zero() {
+            while let Ok(remaining) =
+                time.duration_since(SystemTime::now()).map(|remaining| remaining.min(WALL_CLOCK_POLL_INTERVAL))
+            {
+                if remaining.is_zero() {
                     return;
                 }
-                tokio::time::sleep(left).await;
+                tokio::time::sleep(remaining).await;
             }
         })
     }
 }
 
-/// The system's generator.
+/// The system's random number generator.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SystemRng;
 
@@ -235,7 +237,7 @@ mod by_hand {
     pub(crate) struct SeededRng(AtomicU64);
 
     impl SeededRng {
-        /// Begins with `seed`.
+        /// Creates a generator from `seed`.
         pub(crate) fn new(seed: u64) -> Self {
             Self(AtomicU64::new(seed))
         }
@@ -259,7 +261,7 @@ mod by_hand {
     /// A clock that only moves when a test advances it. Clones share the time.
     #[derive(Debug, Clone)]
     pub(crate) struct ManualClock {
-        hands: Arc<watch::Sender<ManualTime>>,
+        time: Arc<watch::Sender<ManualTime>>,
         base: Instant,
     }
 
@@ -271,29 +273,29 @@ mod by_hand {
                          elapsed time is exposed"
         )]
         pub(crate) fn starting_at(time_ns: u64) -> Self {
-            let hands = ManualTime { wall: UNIX_EPOCH + Duration::from_nanos(time_ns), passed: Duration::ZERO };
-            Self { hands: Arc::new(watch::Sender::new(hands)), base: Instant::now() }
+            let time = ManualTime { wall: UNIX_EPOCH + Duration::from_nanos(time_ns), passed: Duration::ZERO };
+            Self { time: Arc::new(watch::Sender::new(time)), base: Instant::now() }
         }
 
         /// Advances both the monotonic and the wall clock, and wakes the sleepers that are due.
         pub(crate) fn advance(&self, duration: Duration) {
-            self.hands.send_modify(|hands| {
-                hands.wall += duration;
-                hands.passed += duration;
+            self.time.send_modify(|time| {
+                time.wall += duration;
+                time.passed += duration;
             });
         }
 
         /// Sets the wall clock without advancing the monotonic one.
         pub(crate) fn set_wall_clock(&self, wall: SystemTime) {
-            self.hands.send_modify(|hands| hands.wall = wall);
+            self.time.send_modify(|time| time.wall = wall);
         }
 
         fn wait_until(&self, reached: impl FnMut(&ManualTime) -> bool + Send + 'static) -> BoxFuture<'static, ()> {
-            let mut hands = self.hands.subscribe();
-            let clock = self.hands.clone();
+            let mut receiver = self.time.subscribe();
+            let clock = self.time.clone();
             Box::pin(async move {
-                // The clock cannot go while it is held here.
-                let _ = hands.wait_for(reached).await;
+                // Cannot fail: `clock` keeps the sender alive.
+                let _ = receiver.wait_for(reached).await;
                 drop(clock);
             })
         }
@@ -301,20 +303,20 @@ mod by_hand {
 
     impl Clock for ManualClock {
         fn now(&self) -> SystemTime {
-            self.hands.borrow().wall
+            self.time.borrow().wall
         }
 
         fn instant(&self) -> Instant {
-            self.base + self.hands.borrow().passed
+            self.base + self.time.borrow().passed
         }
 
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-            let until = self.hands.borrow().passed.saturating_add(duration);
-            self.wait_until(move |hands| hands.passed >= until)
+            let until = self.time.borrow().passed.saturating_add(duration);
+            self.wait_until(move |now| now.passed >= until)
         }
 
         fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
-            self.wait_until(move |hands| hands.wall >= time)
+            self.wait_until(move |now| now.wall >= time)
         }
     }
 }
@@ -326,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_turned_by_hand_wakes_who_sleeps() {
+    fn manual_clock_wakes_monotonic_and_wall_clock_sleepers() {
         let clock = ManualClock::starting_at(1_000_000_000);
         let (mut passing, mut wall) =
             (clock.sleep(Duration::from_secs(5)), clock.sleep_until(UNIX_EPOCH + Duration::from_secs(5)));
@@ -342,28 +344,28 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_longer_than_it_may_is_dropped() {
-        let hands = ManualClock::starting_at(1_000_000_000);
-        let clock: Arc<dyn Clock> = Arc::new(hands.clone());
+    fn clock_timeout_drops_future_that_exceeds_limit() {
+        let manual_clock = ManualClock::starting_at(1_000_000_000);
+        let clock: Arc<dyn Clock> = Arc::new(manual_clock.clone());
         let (sender, receiver) = tokio::sync::oneshot::channel::<u32>();
-        let mut late = Box::pin(clock.timeout(Duration::from_secs(5), receiver));
-        assert!((&mut late).now_or_never().is_none());
-        hands.advance(Duration::from_secs(5));
-        assert_eq!(late.now_or_never(), Some(Err(Elapsed)));
+        let mut timed = Box::pin(clock.timeout(Duration::from_secs(5), receiver));
+        assert!((&mut timed).now_or_never().is_none());
+        manual_clock.advance(Duration::from_secs(5));
+        assert_eq!(timed.now_or_never(), Some(Err(Elapsed)));
         assert!(sender.is_closed());
         let mut done = Box::pin(clock.timeout(Duration::from_secs(5), async { 7 }));
-        hands.advance(Duration::from_secs(9));
+        manual_clock.advance(Duration::from_secs(9));
         assert_eq!((&mut done).now_or_never(), Some(Ok(7)), "done, though nobody looked");
     }
 
     #[tokio::test]
-    async fn the_systems_clock_wakes_at_once_where_the_time_has_come() {
+    async fn system_clock_sleep_until_past_time_returns_immediately() {
         SystemClock.sleep_until(SystemTime::now() - Duration::from_secs(1)).await;
         assert!(SystemClock.sleep_until(SystemTime::now() + WALL_CLOCK_POLL_INTERVAL).now_or_never().is_none());
     }
 
     #[test]
-    fn values_stay_within_their_range() {
+    fn system_rng_values_stay_within_range() {
         let system = SystemRng;
         assert!((0..1000).map(|_| system.within(0.9..1.1)).all(|value| (0.9..1.1).contains(&value)));
         assert_ne!(system.id(), system.id());

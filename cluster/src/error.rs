@@ -90,7 +90,7 @@ impl From<Error> for Status {
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let kind = error_kind_of_status(&status);
-        // Made on this side of a connection that broke: tonic's words would mean nothing to a user.
+        // The status was generated locally for a broken connection, and tonic's message would mean nothing to a user.
         let broken = matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal)
             && is_local_connection_error(&status);
         let message = match broken {
@@ -132,8 +132,8 @@ pub(crate) fn status_with_kind(code: Code, kind: ErrorKind, message: impl Into<S
 
 /// The kind that a status carries, or the one that its code suggests.
 pub(crate) fn error_kind_of_status(status: &Status) -> ErrorKind {
-    let named = status.metadata().get(KIND_METADATA).and_then(|value| value.to_str().ok());
-    named.and_then(ErrorKind::from_name).unwrap_or_else(|| match status.code() {
+    let kind_name = status.metadata().get(KIND_METADATA).and_then(|value| value.to_str().ok());
+    kind_name.and_then(ErrorKind::from_name).unwrap_or_else(|| match status.code() {
         Code::NotFound => ErrorKind::NotFound,
         Code::AlreadyExists | Code::FailedPrecondition => ErrorKind::Conflict,
         Code::Aborted => ErrorKind::OutOfSequence,
@@ -174,14 +174,14 @@ fn grpc_code_for_kind(kind: ErrorKind) -> Code {
 mod tests {
     use super::*;
 
-    /// As it is when the answer has been read from the wire.
+    /// The error that a client gets after decoding the status from the wire.
     fn received(status: Status) -> Error {
         let response: tonic::codegen::http::Response<tonic::body::Body> = status.into_http();
         Status::from_header_map(response.headers()).unwrap().into()
     }
 
     #[test]
-    fn every_kind_survives_the_wire_with_its_words() {
+    fn error_kind_and_message_round_trip_through_grpc_status() {
         for kind in ErrorKind::ALL {
             let error = Error::new(kind, "words: \"quoted\", und ä");
             assert_eq!(received(error.clone().into()), error);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_known_kind_the_code_tells() {
+    fn grpc_code_determines_error_kind_if_kind_is_missing_or_unknown() {
         for (code, kind) in [
             (Code::NotFound, ErrorKind::NotFound),
             (Code::FailedPrecondition, ErrorKind::Conflict),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_connection_is_said_in_the_users_words() {
+    fn broken_grpc_connection_gets_user_facing_message() {
         let error = Error::from(Status::from_error(Box::new(std::io::Error::other("h2 protocol error"))));
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.message().starts_with("the agent stopped"), "{error}");

@@ -35,7 +35,7 @@ use crate::model::{
 #[allow(deprecated)]
 pub use crate::compat::{CannotOpen, Configured, Observed, Opened};
 
-/// Why an executor could not do what a task asked.
+/// Why an executor operation for a task failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecutorError {
     /// Trying again may help (registry slow, network not there yet): the task stays in its state.
@@ -77,7 +77,7 @@ pub struct NetworkConfigResult {
     /// The networks that are not set up, by ID, with the reason; they are retried. All others are set up or have failed
     /// permanently, which is reported to a task that tries to join.
     pub missing: BTreeMap<NetworkId, String>,
-    /// Why something has to be tried again: a network that is missing, or one that could not be changed.
+    /// Why a retry is needed: a network is missing, or could not be changed.
     pub trouble: Option<String>,
     /// The number of items that had to be created, changed or removed.
     pub changes: usize,
@@ -100,7 +100,7 @@ pub struct ContainerObservation {
     pub container: ContainerStatus,
     /// Host-mode ports as bound.
     pub ports: Vec<PortConfig>,
-    /// What ended it, where more than the exit code is known ("out of memory").
+    /// Why the container exited, if more than the exit code is known ("out of memory").
     pub error: Option<String>,
     /// Its processes are frozen.
     pub paused: bool,
@@ -165,7 +165,7 @@ pub struct OpenedTunnel {
     pub stream: Box<dyn Duplex>,
     /// The attached process, if any.
     pub program: Option<Arc<dyn Attended>>,
-    /// The program has a terminal.
+    /// The process has a terminal.
     pub terminal: bool,
     /// The process accepts input.
     pub takes_input: bool,
@@ -231,7 +231,7 @@ pub trait Executor: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Ids of the tasks whose containers are on this machine, in whatever state: an agent that starts adopts or removes them.
+    /// IDs of the tasks with a container on this host, in any state. A starting agent adopts or removes them.
     async fn present_tasks(&self) -> Result<Vec<TaskId>, ExecutorError>;
 
     /// The images that this host shares with other nodes; `None` if it shares none.
@@ -298,7 +298,7 @@ pub trait Executor: Send + Sync + 'static {
     async fn leave(&self) -> Result<(), ExecutorError>;
 }
 
-/// One task's container. Every method is idempotent, and may be called by a new agent for a container that an earlier one made.
+/// One task's container. Every method is idempotent, and may be called by a new agent for a container that an earlier agent created.
 #[async_trait]
 pub trait Controller: Send + Sync {
     /// Pulls the image, and creates volumes and the container. `registry_auth` is Docker's `X-Registry-Auth`, or empty;
@@ -313,7 +313,7 @@ pub trait Controller: Send + Sync {
     /// Starts the container; returns when its process is running, healthy or not. Takes the contents of its secrets and
     /// configs in the order of [`blob_references`](crate::model::blob_references); **they are never written to disk.**
     /// With a `lease`, it stops by itself as after [`Controller::lease`].
-    async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
+    async fn start(&self, secrets: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError>;
 
     /// The cause of the error that [`Controller::prepare`] or [`Controller::start`] has just returned, if more is known than that
     /// the container did not start.
@@ -327,12 +327,12 @@ pub trait Controller: Send + Sync {
         Ok(())
     }
 
-    /// Makes the running container stop after `left`, even without the agent, unless the lease is renewed.
-    async fn lease(&self, left: Duration) -> Result<(), ExecutorError>;
+    /// Makes the running container stop after `remaining`, even without the agent, unless the lease is renewed.
+    async fn lease(&self, remaining: Duration) -> Result<(), ExecutorError>;
 
     /// Updates a running container's secret and config files, given in the same order as for `start`, and sends its
     /// process the signal of each one that changed. Idempotent.
-    async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError>;
+    async fn refresh(&self, secrets: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError>;
 
     /// The container's current state.
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError>;

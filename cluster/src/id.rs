@@ -1,4 +1,4 @@
-//! Identifiers of cluster objects: 25 characters of base 36, as Swarm's users know them.
+//! Identifiers of cluster objects: 25 base-36 characters, as in Docker Swarm.
 
 const ALPHABET: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 const LENGTH: usize = 25;

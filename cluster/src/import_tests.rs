@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// What every part may use: the generated types, the model, errors, time and chance as they are handed in, and with them where
-/// it is counted and traced what was done.
+/// The base modules that every module may use: the generated types, the model, errors, the injected clock and RNG, metrics and tracing.
 const GROUND: [&str; 14] = [
     "liveness",
     "api",
@@ -23,7 +22,7 @@ const GROUND: [&str; 14] = [
     "tunnel",
 ];
 
-/// What each part may use beyond the ground and itself.
+/// What each module may import besides the base modules and itself.
 const RULES: [(&str, &[&str]); 21] = [
     ("alerts", &["executor", "problems", "store"]),
     ("api", &[]),
@@ -65,8 +64,8 @@ const RULES: [(&str, &[&str]); 21] = [
     ("agent", &["executor", "node_reports", "store", "transport"]),
 ];
 
-/// The control API reaches what it asks or shows: the logs, what tasks use, the certificates, raft's membership, what the
-/// allocator would give to a service, and the form of a saved state.
+/// The control API imports the modules that it queries or displays: logs, task usage, certificates, Raft membership, the allocator's
+/// preview for a service, and the snapshot format.
 const CONTROL: [&str; 16] = [
     "alerts",
     "executor",
@@ -96,22 +95,22 @@ fn sources(path: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The parts of this crate that a source names after `crate::`.
+/// The modules that a source file names after `crate::`.
 fn named(text: &str) -> BTreeSet<String> {
-    let word = |rest: &str| -> String {
+    let identifier = |rest: &str| -> String {
         rest.chars().take_while(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || *c == '_').collect()
     };
-    text.split("crate::").skip(1).map(word).filter(|name| !name.is_empty()).collect()
+    text.split("crate::").skip(1).map(identifier).filter(|name| !name.is_empty()).collect()
 }
 
 #[test]
-fn the_stages_import_the_model_and_never_each_other() {
+fn cluster_pipeline_stages_do_not_import_each_other() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut rules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (part, allowed) in RULES.into_iter().chain([("control", CONTROL.as_slice())]) {
         rules.insert(part, allowed.iter().copied().chain(GROUND).chain([part]).collect());
     }
-    // The ground does not lean on what stands on it.
+    // The base modules must not import the modules built on them.
     rules.insert("model", BTreeSet::from(["api", "id", "model"]));
     rules.insert("api", BTreeSet::from(["api"]));
     let mut broken = Vec::new();

@@ -16,27 +16,27 @@ use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
 
 /// Runs the reconcilers until `cancel`, or until one of them ends; returns when all have stopped. `turn` is shared with the
-/// control API, `hearsay` with the services that receive the nodes' reports.
+/// control API, `hints` with the services that receive the nodes' reports.
 pub(crate) async fn run_leader(
     store: Arc<dyn Store>,
     turn: AllocationLock,
-    hearsay: HintSource,
+    hints: HintSource,
     timing: Timing,
-    surroundings: AgentEnv,
+    env: AgentEnv,
     cancel: CancellationToken,
 ) {
     // A reconciler that ends cancels the others, which the caller must not mistake for the end of the term.
     let cancel = cancel.child_token();
     let pace = ReconcileTiming::default();
-    let orchestrator = Orchestrator::new(timing, surroundings.clock.now_ns());
+    let orchestrator = Orchestrator::new(timing, env.clock.now_ns());
     tokio::join!(
-        run_reconciler(orchestrator, store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(Allocator::new(turn), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(Scheduler::with_hints(hearsay), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(Rebalancer, store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(VolumeReconciler::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(Reaper::default(), store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(OneOffReaper, store.clone(), surroundings.clone(), pace, cancel.clone()),
-        run_reconciler(RootRotationReconciler, store.clone(), surroundings.clone(), pace, cancel.clone()),
+        run_reconciler(orchestrator, store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(Allocator::new(turn), store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(Scheduler::with_hints(hints), store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(Rebalancer, store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(VolumeReconciler::default(), store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(Reaper::default(), store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(OneOffReaper, store.clone(), env.clone(), pace, cancel.clone()),
+        run_reconciler(RootRotationReconciler, store.clone(), env.clone(), pace, cancel.clone()),
     );
 }

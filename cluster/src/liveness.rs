@@ -147,10 +147,10 @@ impl Liveness {
         let mut reports = Vec::new();
         for state in lock(&self.0.loops).values() {
             let waits = lock(&state.waits);
-            // In this order, so that a poll that has just begun is not given the time of the previous one.
+            // Load in this order, so that a poll that has just started does not get the previous poll's time.
             let (must_end, since_ms) = (state.is_being_polled.load(SeqCst), state.polled_ms.load(SeqCst));
-            let own = Wait { subject: if must_end { BLOCKED } else { IDLE }, since_ms, must_end };
-            for wait in waits.values().chain((must_end || waits.is_empty()).then_some(&own)) {
+            let loop_wait = Wait { subject: if must_end { BLOCKED } else { IDLE }, since_ms, must_end };
+            for wait in waits.values().chain((must_end || waits.is_empty()).then_some(&loop_wait)) {
                 let age_ms = now_ms.saturating_sub(wait.since_ms);
                 let is_stalled = wait.must_end && age_ms > limit_ms;
                 if is_stalled || !only_stalls {

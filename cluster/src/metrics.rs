@@ -26,7 +26,7 @@ type UsageGetter = fn(&ServiceUsage) -> u64;
 /// Histogram bucket bounds, in seconds.
 const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
-/// What the containers of a service use on this node.
+/// The resource usage of a service's containers on this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ServiceUsage {
     /// Number of running containers.
@@ -72,8 +72,8 @@ impl AgentMetrics {
     }
 
     /// Records how long a reconciler took to decide.
-    pub(crate) fn record_reconcile_latency(&self, brain: &str, took: Duration) {
-        self.decisions.get_or_create(&[("brain", brain.to_owned())]).observe(took.as_secs_f64());
+    pub(crate) fn record_reconcile_latency(&self, reconciler: &str, took: Duration) {
+        self.decisions.get_or_create(&[("brain", reconciler.to_owned())]).observe(took.as_secs_f64());
     }
 
     /// Records the latency of a transaction that was committed and applied locally.
@@ -94,8 +94,8 @@ impl AgentMetrics {
 
     /// Sets the current container resource usage, by service.
     pub(crate) fn set_service_usage(&self, services: BTreeMap<String, ServiceUsage>) {
-        if let Some(known) = &self.containers {
-            *known.lock().unwrap_or_else(PoisonError::into_inner) = services;
+        if let Some(stored) = &self.containers {
+            *stored.lock().unwrap_or_else(PoisonError::into_inner) = services;
         }
     }
 
@@ -116,18 +116,23 @@ impl AgentMetrics {
 }
 
 fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry: &mut Registry) {
-    let of = |value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
+    let per_service = |value: UsageGetter| services.iter().map(move |(name, usage)| (name.clone(), value(usage)));
     let running = "Containers of a service that run on this node";
-    register_gauges(registry, ("skep_service_containers", running), "service", of(|usage| usage.containers));
+    register_gauges(registry, ("skep_service_containers", running), "service", per_service(|usage| usage.containers));
     let memory = "Memory that the containers of a service use on this node";
-    register_gauges(registry, ("skep_service_memory_bytes", memory), "service", of(|usage| usage.used.memory_bytes));
-    let processors = Family::<Label, Counter<f64, AtomicU64>>::default();
+    register_gauges(
+        registry,
+        ("skep_service_memory_bytes", memory),
+        "service",
+        per_service(|usage| usage.used.memory_bytes),
+    );
+    let cpu_seconds = Family::<Label, Counter<f64, AtomicU64>>::default();
     for (name, usage) in services {
         let seconds = Duration::from_nanos(usage.used.cpu_ns).as_secs_f64();
-        processors.get_or_create(&[("service", name.clone())]).inc_by(seconds);
+        cpu_seconds.get_or_create(&[("service", name.clone())]).inc_by(seconds);
     }
     let help = "CPU time used by a service's containers on this node";
-    registry.register("skep_service_cpu_seconds", help, processors);
+    registry.register("skep_service_cpu_seconds", help, cpu_seconds);
     let counted: [(&str, &str, UsageGetter); 4] = [
         (
             "skep_service_network_receive_bytes",
@@ -146,24 +151,24 @@ fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry:
     ];
     for (name, help, value) in counted {
         let family = Family::<Label, Counter>::default();
-        for (service, bytes) in of(value) {
+        for (service, bytes) in per_service(value) {
             family.get_or_create(&[("service", service)]).inc_by(bytes);
         }
         registry.register(name, help, family);
     }
 }
 
-/// Registers a gauge; `what` is its name and help text.
-pub(crate) fn register_gauge(registry: &mut Registry, what: (&str, &str), value: u64) {
+/// Registers a gauge; `name_and_help` is its name and help text.
+pub(crate) fn register_gauge(registry: &mut Registry, name_and_help: (&str, &str), value: u64) {
     let gauge = IntGauge::default();
     gauge.set(value);
-    registry.register(what.0, what.1, gauge);
+    registry.register(name_and_help.0, name_and_help.1, gauge);
 }
 
 /// Registers a gauge with one value for each value of a label.
 pub(crate) fn register_gauges(
     registry: &mut Registry,
-    what: (&str, &str),
+    name_and_help: (&str, &str),
     label: &'static str,
     values: impl Iterator<Item = (String, u64)>,
 ) {
@@ -171,7 +176,7 @@ pub(crate) fn register_gauges(
     for (name, value) in values {
         family.get_or_create(&[(label, name)]).set(value);
     }
-    registry.register(what.0, what.1, family);
+    registry.register(name_and_help.0, name_and_help.1, family);
 }
 
 #[cfg(test)]
@@ -181,15 +186,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_scrapes_reads_what_was_counted() {
-        let measures = AgentMetrics::with_container_metrics();
-        measures.record_reconcile_latency("scheduler", Duration::from_millis(20));
-        measures.record_commit_latency(Duration::from_millis(2));
-        measures.observe_network_apply(Duration::from_millis(7), 3);
+    fn metrics_output_contains_recorded_latencies_and_usage() {
+        let metrics = AgentMetrics::with_container_metrics();
+        metrics.record_reconcile_latency("scheduler", Duration::from_millis(20));
+        metrics.record_commit_latency(Duration::from_millis(2));
+        metrics.observe_network_apply(Duration::from_millis(7), 3);
         let used = Usage { cpu_ns: 1_500_000_000, memory_bytes: 4096, sent_bytes: 7, ..Usage::default() };
-        measures.set_service_usage([("web".to_owned(), ServiceUsage { containers: 2, used })].into());
+        metrics.set_service_usage([("web".to_owned(), ServiceUsage { containers: 2, used })].into());
         let (mut registry, mut text) = (Registry::default(), String::new());
-        measures.register(&mut registry);
+        metrics.register(&mut registry);
         encode(&mut text, &registry).unwrap();
         for line in [
             "skep_decision_seconds_count{brain=\"scheduler\"} 1",
@@ -208,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn what_containers_use_is_counted_for_who_asks() {
-        let measures = AgentMetrics::default();
-        measures.set_service_usage([("web".to_owned(), ServiceUsage::default())].into());
+    fn container_usage_metrics_are_omitted_by_default() {
+        let metrics = AgentMetrics::default();
+        metrics.set_service_usage([("web".to_owned(), ServiceUsage::default())].into());
         let (mut registry, mut text) = (Registry::default(), String::new());
-        measures.register(&mut registry);
+        metrics.register(&mut registry);
         encode(&mut text, &registry).unwrap();
-        assert!(!measures.has_container_metrics() && !text.contains("skep_service_"), "{text}");
+        assert!(!metrics.has_container_metrics() && !text.contains("skep_service_"), "{text}");
     }
 }

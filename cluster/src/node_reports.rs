@@ -121,10 +121,10 @@ mod tests {
         };
         let reports = NodeReports::default();
         reports.record(&"n".into(), Some(health), 1);
-        let kept = reports.snapshot()["n"].health.clone().unwrap();
-        assert!(kept.encoded_len() < 192 << 10, "{}", kept.encoded_len());
-        assert!(kept.tunnels_incomplete && kept.routes_incomplete);
-        assert!(!format!("{kept:?}").contains('\\'), "a control character is left");
+        let stored = reports.snapshot()["n"].health.clone().unwrap();
+        assert!(stored.encoded_len() < 192 << 10, "{}", stored.encoded_len());
+        assert!(stored.tunnels_incomplete && stored.routes_incomplete);
+        assert!(!format!("{stored:?}").contains('\\'), "a control character is left");
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Decision {
         self.changes.push(vec![action]);
     }
 
-    /// Asks to be called at `time_ns` at the latest.
+    /// Requests a wakeup no later than `time_ns`.
     pub(crate) fn schedule_wakeup(&mut self, time_ns: i64) {
         self.wake_at = Some(self.wake_at.map_or(time_ns, |at| at.min(time_ns)));
     }
@@ -90,8 +90,8 @@ pub(crate) struct ReconcileTiming {
     /// Minimum length of such an idle period.
     pub pause: Duration,
     /// Pause after a conflict.
-    pub again: Duration,
-    /// Pause after a proposal that was refused for another reason.
+    pub conflict_pause: Duration,
+    /// Pause after a proposal that was rejected for another reason.
     pub retry: Duration,
 }
 
@@ -102,7 +102,7 @@ impl Default for ReconcileTiming {
             debounce_max: Duration::from_secs(1),
             at_once: 8,
             pause: Duration::from_millis(500),
-            again: Duration::from_millis(5),
+            conflict_pause: Duration::from_millis(5),
             retry: Duration::from_millis(500),
         }
     }
@@ -113,12 +113,12 @@ impl Default for ReconcileTiming {
 pub(crate) async fn run_reconciler(
     reconciler: impl Reconciler,
     store: Arc<dyn Store>,
-    surroundings: AgentEnv,
+    env: AgentEnv,
     timing: ReconcileTiming,
     cancel: CancellationToken,
 ) {
-    let span = tracing::info_span!("brain", brain.name = reconciler.name());
-    liveness::watch(reconciler.name(), reconcile_loop(reconciler, store, surroundings, timing, cancel.clone()))
+    let span = tracing::info_span!("reconciler", reconciler.name = reconciler.name());
+    liveness::watch(reconciler.name(), reconcile_loop(reconciler, store, env, timing, cancel.clone()))
         .instrument(span.clone())
         .await;
     if !cancel.is_cancelled() {
@@ -130,20 +130,22 @@ pub(crate) async fn run_reconciler(
 async fn reconcile_loop(
     mut reconciler: impl Reconciler,
     store: Arc<dyn Store>,
-    surroundings: AgentEnv,
+    env: AgentEnv,
     timing: ReconcileTiming,
     cancel: CancellationToken,
 ) {
-    let AgentEnv { clock, chance, measures, .. } = &surroundings;
+    let AgentEnv { clock, chance: rng, measures: metrics, .. } = &env;
     let mut watch = store.watch();
     let mut last = (clock.instant(), clock.now_ns());
     let mut actions_max = TRANSACTION_ACTIONS_MAX;
     let mut bypass = DebounceBypass::new(timing.at_once);
     loop {
-        let turn = match reconciler.turn() {
+        let allocation_lock = match reconciler.turn() {
             // An unresolved proposal can keep the lock after leadership is lost.
-            Some(turn) => {
-                match cancel.run_until_cancelled(liveness::step("the allocation lock", turn.clone().lock_owned())).await
+            Some(allocation_lock) => {
+                match cancel
+                    .run_until_cancelled(liveness::step("the allocation lock", allocation_lock.clone().lock_owned()))
+                    .await
                 {
                     None => return,
                     guard => guard,
@@ -152,39 +154,38 @@ async fn reconcile_loop(
             None => None,
         };
         watch.mark_unchanged();
-        let (view, begun, now_ns) = (store.view(), clock.instant(), clock.now_ns());
-        let passed = begun.saturating_duration_since(last.0) + CLOCK_JUMP_THRESHOLD;
+        let (view, started, now_ns) = (store.view(), clock.instant(), clock.now_ns());
+        let passed = started.saturating_duration_since(last.0) + CLOCK_JUMP_THRESHOLD;
         if now_ns.saturating_sub(last.1) > nanoseconds(passed) {
             tracing::warn!("the system clock jumped forward, or the host was suspended");
             reconciler.clock_was_set(now_ns);
         }
-        last = (begun, now_ns);
-        let chance = chance.clone();
-        let decided =
-            surroundings.run_blocking(move || (reconciler.decide(&view, now_ns, &mut || chance.id()), reconciler));
+        last = (started, now_ns);
+        let rng = rng.clone();
+        let decided = env.run_blocking(move || (reconciler.decide(&view, now_ns, &mut || rng.id()), reconciler));
         let Ok((decision, returned)) = decided.await else { return };
         reconciler = returned;
-        let took = clock.instant().saturating_duration_since(begun);
-        measures.record_reconcile_latency(reconciler.name(), took);
+        let took = clock.instant().saturating_duration_since(started);
+        metrics.record_reconcile_latency(reconciler.name(), took);
         if took >= timing.debounce {
-            // In a large swarm a decision costs more than the wait.
+            // In a large swarm, a decision takes longer than the debounce.
             bypass.discard_remaining_bypasses();
         }
         let wake_at = decision.wake_at;
         // Cancel safe: the next leader waits for proposals in flight.
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
-            outcome = commit_decision(store.as_ref(), decision, actions_max, &surroundings, timing) => outcome,
+            outcome = commit_decision(store.as_ref(), decision, actions_max, &env, timing) => outcome,
         };
-        drop(turn);
+        drop(allocation_lock);
         match outcome {
             CommitOutcome::Done => actions_max = TRANSACTION_ACTIONS_MAX,
             CommitOutcome::Smaller => {
-                // Smaller transactions meet fewer concurrent writers, and fit in the end, so that this ends.
+                // Smaller transactions conflict less often and eventually fit the size limit, so the retries terminate.
                 actions_max = (actions_max / 2).max(1);
                 tokio::select! {
                     () = cancel.cancelled() => return,
-                    () = clock.sleep(timing.again) => continue,
+                    () = clock.sleep(timing.conflict_pause) => continue,
                 }
             }
             CommitOutcome::Retry => {
@@ -197,7 +198,8 @@ async fn reconcile_loop(
         }
         let quiet_since = clock.instant();
         let timer = wake_at.map(|at| UNIX_EPOCH + Duration::from_nanos(at.max(0).unsigned_abs()));
-        // A clock that is set back meanwhile shows that time much later, and a quiet swarm has no commit that would tell.
+        // Also wait on the monotonic clock: setting the wall clock back would delay the timer, and an idle swarm has no commit to wake the
+        // loop.
         let wait = wake_at.map(|at| Duration::from_nanos(at.saturating_sub(now_ns).max(0).unsigned_abs()));
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -226,15 +228,15 @@ async fn wait_for_commit_pause(
 ) {
     let latest = clock.instant() + timing.debounce_max;
     loop {
-        let quiet = timing.debounce.min(latest.saturating_duration_since(clock.instant()));
+        let quiet_period = timing.debounce.min(latest.saturating_duration_since(clock.instant()));
         let next = async {
             clock.sleep(timing.debounce / POLLS_PER_DEBOUNCE).await;
             watch.changed().await
         };
         tokio::select! {
             biased;
-            () = clock.sleep(quiet) => return,
-            // The caller finds the store gone, too.
+            () = clock.sleep(quiet_period) => return,
+            // The caller also notices that the store is gone.
             changed = next => if changed.is_err() { return },
         }
         if bypass.poll_urgent_change(&watch.borrow(), clock.instant()) {
@@ -279,7 +281,7 @@ async fn submit_until_resolved(
                     "no quorum to commit the reconciler's changes; retrying"
                 )
             }
-            settled => return settled,
+            resolved => return resolved,
         }
         clock.sleep(pause).await;
     }
@@ -289,15 +291,15 @@ async fn commit_decision(
     store: &dyn Store,
     decision: Decision,
     actions_max: usize,
-    given: &AgentEnv,
+    env: &AgentEnv,
     timing: ReconcileTiming,
 ) -> CommitOutcome {
     for TransactionBatch { actions, units } in batch_into_transactions(decision.changes, actions_max) {
         let count = actions.len();
         let tasks =
             if tracing::enabled!(tracing::Level::DEBUG) { task_states_in_actions(&actions) } else { Vec::new() };
-        let transaction = StoreTransaction { actions, request_id: given.chance.id(), ..StoreTransaction::default() };
-        match submit_until_resolved(store, transaction, given.clock.as_ref(), timing.retry).await {
+        let transaction = StoreTransaction { actions, request_id: env.chance.id(), ..StoreTransaction::default() };
+        match submit_until_resolved(store, transaction, env.clock.as_ref(), timing.retry).await {
             Ok(version) => {
                 tracing::debug!(count, version, "committed");
                 for (id, state) in tasks {
@@ -310,7 +312,7 @@ async fn commit_decision(
                 return CommitOutcome::Smaller;
             }
             Err(ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) if units > 1 => return CommitOutcome::Smaller,
-            // Nothing that is decided here will make it fit, and the others must not wait for it.
+            // Retrying cannot make this change acceptable, and it must not block the other changes.
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) => {
                 tracing::error!(
                     count,

@@ -10,7 +10,7 @@ use crate::env::{ManualClock, SystemRng};
 use crate::model::Node;
 use crate::store::{MemoryStore, create, update};
 
-/// Refuses what a real log would.
+/// A store that rejects oversized transactions, as a real log does.
 struct Narrow(MemoryStore);
 
 #[async_trait]
@@ -33,7 +33,7 @@ impl Store for Narrow {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_divided_and_what_never_will_holds_up_nobody() {
+async fn reconciler_splits_oversized_decision_and_skips_change_that_never_fits() {
     let store = Arc::new(Narrow(MemoryStore::new()));
     for id in ["a".repeat(400), "b".into(), "c".repeat(100), "d".repeat(100), "e".repeat(100)] {
         let node = Node { id: id.into(), ..Node::default() };
@@ -96,7 +96,7 @@ impl Reconciler for Counter {
 }
 
 #[tokio::test]
-async fn the_loop_decides_until_nothing_is_left_in_spite_of_conflicts() {
+async fn reconciler_loop_converges_despite_write_conflicts() {
     let store = Arc::new(MemoryStore::new());
     let pace = ReconcileTiming { debounce: Duration::from_millis(1), ..ReconcileTiming::default() };
     let cancel = CancellationToken::new();
@@ -119,7 +119,7 @@ async fn the_loop_decides_until_nothing_is_left_in_spite_of_conflicts() {
     }
 }
 
-/// A store that counts what is proposed, and has no majority when told so.
+/// A store that counts proposals, and can simulate a lost quorum.
 #[derive(Default)]
 struct Watched {
     store: MemoryStore,
@@ -146,7 +146,7 @@ impl Store for Watched {
     }
 }
 
-/// Marks every node that is new, ten seconds after the epoch's thousandth.
+/// Marks every new node at 1,010 seconds after the epoch.
 struct Alarm(Arc<AtomicUsize>);
 
 const DUE_NS: i64 = 1_010_000_000_000;
@@ -170,7 +170,7 @@ impl Reconciler for Alarm {
     }
 }
 
-/// The loop in the test's own thread, and what turns it.
+/// The reconciler loop on the test's thread, with the manual clock that drives it.
 struct ByHand {
     clock: ManualClock,
     store: Arc<Watched>,
@@ -187,15 +187,15 @@ impl ByHand {
     async fn start_with(pace: ReconcileTiming) -> Self {
         let clock = ManualClock::starting_at(1_000_000_000_000);
         let (store, decisions) = (Arc::new(Watched::default()), Arc::new(AtomicUsize::new(0)));
-        let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
+        let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
         let cancel = CancellationToken::new();
-        let running = run_reconciler(Alarm(decisions.clone()), store.clone(), surroundings, pace, cancel.clone());
+        let running = run_reconciler(Alarm(decisions.clone()), store.clone(), env, pace, cancel.clone());
         let new = Self { clock, store, decisions, cancel, running: tokio::spawn(running) };
         new.come_to_rest().await;
         new
     }
 
-    /// Lets the loop do all that it can without the clock being turned.
+    /// Runs the loop as far as it gets without advancing the clock.
     async fn come_to_rest(&self) {
         for _ in 0..100 {
             tokio::task::yield_now().await;
@@ -227,7 +227,7 @@ impl ByHand {
 }
 
 #[tokio::test]
-async fn a_brain_is_asked_at_the_time_that_it_named_and_not_before() {
+async fn reconciler_wakes_at_requested_time_and_not_before() {
     let world = ByHand::start().await;
     world.add_node("a").await;
     world.pass(50).await;
@@ -241,7 +241,7 @@ async fn a_brain_is_asked_at_the_time_that_it_named_and_not_before() {
 }
 
 #[tokio::test]
-async fn commits_settle_before_a_decision_and_hold_it_up_no_longer_than_a_second() {
+async fn reconciler_debounces_commits_for_at_most_one_second() {
     let world = ByHand::start().await;
     for index in 0..24 {
         world.add_node(&index.to_string()).await;
@@ -257,7 +257,7 @@ async fn commits_settle_before_a_decision_and_hold_it_up_no_longer_than_a_second
 }
 
 #[tokio::test]
-async fn the_first_changes_after_a_pause_are_decided_at_once() {
+async fn first_changes_after_idle_period_skip_reconciler_debounce() {
     let world = ByHand::start_with(ReconcileTiming { at_once: 2, ..ReconcileTiming::default() }).await;
     for (index, decisions) in [2, 3, 3, 3].into_iter().enumerate() {
         world.add_node(&index.to_string()).await;
@@ -272,7 +272,7 @@ async fn the_first_changes_after_a_pause_are_decided_at_once() {
 }
 
 #[tokio::test]
-async fn what_follows_from_a_change_of_a_service_is_decided_at_once() {
+async fn service_change_and_its_follow_ups_skip_reconciler_debounce() {
     let world = ByHand::start_with(ReconcileTiming { at_once: 2, ..ReconcileTiming::default() }).await;
     for id in ["a", "b", "c"] {
         world.add_node(id).await;
@@ -280,7 +280,7 @@ async fn what_follows_from_a_change_of_a_service_is_decided_at_once() {
     let before = world.decisions();
     let service = crate::model::Service { id: "web".into(), ..Default::default() };
     world.store.propose(vec![create(service)]).await.unwrap();
-    // Less than commits have to settle.
+    // Less than the debounce time.
     world.pass(10).await;
     world.add_node("d").await;
     assert_eq!(world.decisions(), before + 2);
@@ -288,7 +288,7 @@ async fn what_follows_from_a_change_of_a_service_is_decided_at_once() {
 }
 
 #[tokio::test]
-async fn what_no_majority_took_is_proposed_again_after_a_pause_and_not_decided_anew() {
+async fn reconciler_resubmits_same_proposal_after_no_quorum() {
     let world = ByHand::start().await;
     world.store.cut_off.store(true, Ordering::SeqCst);
     world.add_node("a").await;
@@ -306,7 +306,7 @@ async fn what_no_majority_took_is_proposed_again_after_a_pause_and_not_decided_a
 }
 
 #[tokio::test]
-async fn a_brain_sleeps_no_longer_for_a_clock_that_was_set_back() {
+async fn reconciler_wakeup_is_not_delayed_by_backward_clock_step() {
     let world = ByHand::start().await;
     world.add_node("a").await;
     world.pass(50).await;
@@ -316,7 +316,7 @@ async fn a_brain_sleeps_no_longer_for_a_clock_that_was_set_back() {
     world.stop().await;
 }
 
-/// Counts how often its clock was set.
+/// A reconciler that counts clock jump notifications.
 struct Sleeper(Arc<AtomicUsize>);
 
 impl Reconciler for Sleeper {
@@ -334,35 +334,30 @@ impl Reconciler for Sleeper {
 }
 
 #[tokio::test]
-async fn a_brain_hears_of_a_clock_that_was_set_forward_before_it_decides() {
+async fn reconciler_is_notified_of_forward_clock_jump_before_deciding() {
     let (clock, times) = (ManualClock::starting_at(1_000_000_000_000), Arc::new(AtomicUsize::new(0)));
-    let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
+    let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
     let cancel = CancellationToken::new();
     let store = Arc::new(MemoryStore::new());
-    let running = tokio::spawn(run_reconciler(
-        Sleeper(times.clone()),
-        store,
-        surroundings,
-        ReconcileTiming::default(),
-        cancel.clone(),
-    ));
+    let running =
+        tokio::spawn(run_reconciler(Sleeper(times.clone()), store, env, ReconcileTiming::default(), cancel.clone()));
     let rest = async || {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
     };
     rest().await;
-    for (ahead, passes, heard) in [(0, 10, 0), (20, 0, 1), (0, 10, 1), (3600, 5, 2)] {
-        clock.set_wall_clock(clock.now() + Duration::from_secs(ahead));
+    for (jump, passes, expected) in [(0, 10, 0), (20, 0, 1), (0, 10, 1), (3600, 5, 2)] {
+        clock.set_wall_clock(clock.now() + Duration::from_secs(jump));
         clock.advance(Duration::from_secs(passes));
         rest().await;
-        assert_eq!(times.load(Ordering::SeqCst), heard, "{ahead} s ahead");
+        assert_eq!(times.load(Ordering::SeqCst), expected, "{jump} s ahead");
     }
     cancel.cancel();
     running.await.unwrap();
 }
 
-/// Makes a node where there is none.
+/// A reconciler that creates a node if there is none.
 struct Maker;
 
 impl Reconciler for Maker {
@@ -380,7 +375,7 @@ impl Reconciler for Maker {
 }
 
 #[tokio::test]
-async fn what_is_committed_later_than_it_is_answered_is_not_made_twice() {
+async fn reconciler_does_not_duplicate_change_committed_after_timeout() {
     let store = Arc::new(MemoryStore::new());
     store.time_out_next_transaction();
     let pause = Duration::from_millis(1);
@@ -388,7 +383,7 @@ async fn what_is_committed_later_than_it_is_answered_is_not_made_twice() {
     let cancel = CancellationToken::new();
     let running = tokio::spawn(run_reconciler(Maker, store.clone(), AgentEnv::system(), pace, cancel.clone()));
     store.watch().wait_for(|view| !view.nodes().is_empty()).await.unwrap();
-    // Long enough for many a decision.
+    // Long enough for many decisions.
     tokio::time::sleep(pause * 100).await;
     assert_eq!(store.view().nodes().len(), 1);
     cancel.cancel();

@@ -28,7 +28,7 @@ impl StreamTasks {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         while running.try_join_next().is_some() {}
-        // Boxed, or all that runs a task would be compiled for each kind.
+        // Box the future, or tokio's task machinery would be monomorphized for each future type.
         running.spawn(futures::FutureExt::boxed(task));
     }
 
@@ -48,7 +48,7 @@ mod tests {
     use crate::env::SystemClock;
 
     #[tokio::test]
-    async fn nothing_runs_on_when_it_has_stopped() {
+    async fn stream_tasks_are_all_finished_or_aborted_on_shutdown() {
         let streams = StreamTasks::new(Arc::new(SystemClock));
         let alive = Arc::new(());
         for endless in [false, true] {

@@ -49,7 +49,7 @@ impl Timing {
         self.scaled_millis(3000)
     }
 
-    /// A leader that no majority has answered for this long no longer acts as one.
+    /// A leader stops acting as leader after this long without a response from a majority.
     pub(crate) fn quorum_loss_timeout(self) -> Duration {
         self.scaled_millis(5000)
     }

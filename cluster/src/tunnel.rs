@@ -36,7 +36,7 @@ pub enum OpenError {
     Refused {
         /// The error message, worded as in Docker.
         message: String,
-        /// Docker's exit code: 126 or 127 for a program that cannot be run or is not there.
+        /// Docker's exit code: 126 or 127 for a command that cannot be run or is not found.
         exit_code: i32,
     },
     /// The managers refused, or the node cannot be reached.
@@ -58,7 +58,7 @@ impl std::fmt::Debug for Tunnel {
     }
 }
 
-/// Sends signals to the program at the other end of a tunnel.
+/// Sends signals to the process at the other end of a tunnel.
 #[derive(Debug, Clone)]
 pub struct Signals(mpsc::WeakSender<TunnelPart>);
 
@@ -69,7 +69,7 @@ impl Signals {
     /// If called within an async runtime, because it blocks until the signal is queued.
     pub fn send(&self, number: i32) {
         if let Some(sender) = self.0.upgrade() {
-            // The tunnel has ended.
+            // The send fails only if the tunnel has ended.
             let _ = sender.blocking_send(tunnel_message(Part::Signal(number)));
         }
     }
@@ -96,7 +96,7 @@ impl Tunnel {
     /// As [`Tunnel::relay_bytes`].
     pub async fn forward(self, io: impl AsyncRead + AsyncWrite + Send) -> Result<(), Error> {
         let unread = Notify::new();
-        // Cancel safe: what is given up is the tunnel.
+        // Cancel safe: cancelling the relay drops the whole tunnel.
         tokio::select! {
             carried = relay_bytes(io, self.parts, self.sender, |_| ready(()), &unread, pending()) => carried,
             () = unread.notified() => Ok(()),
@@ -109,9 +109,8 @@ pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
 
-/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `signalled` receives signals, and
-/// `unread` is notified when `io` accepts no more. After the other side is gone, its buffered data is written until
-/// `patience` completes.
+/// Relays bytes until both directions have ended. Outgoing messages go to `sender`, `signalled` receives signals, and `unread` is notified
+/// when `io` accepts no more. After the other side is gone, its buffered data is written until `drain_timeout` completes.
 ///
 /// # Errors
 /// The other side disconnected before both directions had ended.
@@ -121,9 +120,9 @@ pub(crate) async fn relay_bytes<F: Future<Output = ()> + Send>(
     sender: mpsc::Sender<TunnelPart>,
     signalled: impl Fn(i32) -> F + Send + Sync,
     unread: &Notify,
-    patience: impl Future<Output = ()> + Send,
+    drain_timeout: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
-    relay_both_ways(io, &mut parts, &sender, signalled, unread, patience).await?;
+    relay_both_ways(io, &mut parts, &sender, signalled, unread, drain_timeout).await?;
     drop(sender);
     // Closing before the other side does could cut off the last data sent.
     while parts.next().await.is_some_and(|part| part.is_ok()) {}
@@ -136,7 +135,7 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
     sender: &mpsc::Sender<TunnelPart>,
     signalled: impl Fn(i32) -> F + Send + Sync,
     unread: &Notify,
-    patience: impl Future<Output = ()> + Send,
+    drain_timeout: impl Future<Output = ()> + Send,
 ) -> Result<(), Error> {
     let (reader, writer) = tokio::io::split(io);
     let window = Window::new();
@@ -144,16 +143,16 @@ async fn relay_both_ways<F: Future<Output = ()> + Send>(
     let (queue, queued) = mpsc::unbounded_channel();
     let mut sending = pin!(maybe_done(send(reader, sender, &window)));
     let mut writing = pin!(maybe_done(write_remote_data(writer, queued, sender, &window, unread)));
-    // Cancel safe: only what has ended is given up.
-    let over = tokio::select! {
+    // Cancel safe: only finished work is dropped.
+    let outcome = tokio::select! {
         _ = join(&mut sending, &mut writing) => return Ok(()),
-        over = receive_messages(parts, queue, &window, signalled) => over,
+        outcome = receive_messages(parts, queue, &window, signalled) => outcome,
     };
-    over?;
+    outcome?;
     // The other side has sent all its data, which still has to be written.
     let forgotten = async {
         sender.closed().await;
-        patience.await;
+        drain_timeout.await;
     };
     // Cancel safe: the dropped data was for a process that does not read it and that no client waits for.
     tokio::select! {
@@ -168,20 +167,20 @@ struct Window {
     /// Bytes that the other side can still accept.
     credit: Semaphore,
     /// Bytes sent but not yet acknowledged.
-    lent: AtomicUsize,
+    in_flight: AtomicUsize,
     /// Bytes received but not yet consumed.
     waiting: AtomicUsize,
 }
 
 impl Window {
     fn new() -> Self {
-        Self { credit: Semaphore::new(WINDOW), lent: AtomicUsize::new(0), waiting: AtomicUsize::new(0) }
+        Self { credit: Semaphore::new(WINDOW), in_flight: AtomicUsize::new(0), waiting: AtomicUsize::new(0) }
     }
 
     /// Handles an acknowledgement of this many bytes, capped at the amount sent.
     fn acknowledge_bytes(&self, count: u64) {
-        let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.lent.load(Ordering::Relaxed));
-        self.lent.fetch_sub(count, Ordering::Relaxed);
+        let count = usize::try_from(count).unwrap_or(usize::MAX).min(self.in_flight.load(Ordering::Relaxed));
+        self.in_flight.fetch_sub(count, Ordering::Relaxed);
         self.credit.add_permits(count);
     }
 }
@@ -192,7 +191,7 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
     while let Ok(permits) = window.credit.acquire_many(READ_SIZE as u32).await {
         let count = match reader.read(&mut buffer).await {
             Ok(count) => count,
-            // Not a stream that was cut off, which has ended, but something that could not be done.
+            // A failed operation is reported, unlike a broken stream, which simply ends.
             Err(error) if error.kind() == io::ErrorKind::Other => {
                 let failed = TunnelFailed { message: error.to_string(), exit_code: 1 };
                 // If the other side is gone, there is no one to report to.
@@ -203,7 +202,7 @@ async fn send(mut reader: impl AsyncRead + Unpin, sender: &mpsc::Sender<TunnelPa
         };
         permits.forget();
         window.credit.add_permits(READ_SIZE - count);
-        window.lent.fetch_add(count, Ordering::Relaxed);
+        window.in_flight.fetch_add(count, Ordering::Relaxed);
         let data = buffer.get(..count).unwrap_or_default().to_vec();
         if sender.send(tunnel_message(Part::Data(data))).await.is_err() || count == 0 {
             return;
@@ -219,18 +218,18 @@ async fn write_remote_data(
     window: &Window,
     unread: &Notify,
 ) {
-    let mut takes = true;
+    let mut is_writable = true;
     while let Some(data) = queued.recv().await.filter(|data| !data.is_empty()) {
         // Once the local side stops reading, the rest is discarded.
-        if takes && writer.write_all(&data).await.is_err() {
-            takes = false;
+        if is_writable && writer.write_all(&data).await.is_err() {
+            is_writable = false;
             unread.notify_one();
         }
         window.waiting.fetch_sub(data.len(), Ordering::Relaxed);
         // If the other side is gone, it needs no more credit.
         let _ = sender.send(tunnel_message(Part::Taken(data.len() as u64))).await;
     }
-    // It may be closed already.
+    // The writer may already be closed.
     let _ = writer.shutdown().await;
 }
 
@@ -263,7 +262,7 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
                         "the other end exceeded the tunnel's flow control window",
                     ));
                 }
-                // Read until an empty one.
+                // The writer reads the queue until it gets an empty chunk.
                 let _ = queue.send(data);
             }
             Some(Part::Taken(count)) => window.acknowledge_bytes(count),
@@ -284,100 +283,101 @@ mod tests {
 
     use super::*;
 
-    /// A side over a pair of channels, as a call would join them.
+    /// Runs one end of a tunnel over a pair of channels, which stand in for the gRPC call.
     async fn side(
         io: DuplexStream,
         parts: mpsc::Receiver<TunnelPart>,
         sender: mpsc::Sender<TunnelPart>,
         signals: &Mutex<Vec<i32>>,
     ) -> Result<(), Error> {
-        let noted = |number| {
+        let record_signal = |number| {
             signals.lock().unwrap().push(number);
             ready(())
         };
-        relay_bytes(io, ReceiverStream::new(parts).map(Ok), sender, noted, &Notify::new(), ready(())).await
+        relay_bytes(io, ReceiverStream::new(parts).map(Ok), sender, record_signal, &Notify::new(), ready(())).await
     }
 
     #[tokio::test]
-    async fn all_bytes_arrive_in_both_directions_and_each_ends_by_itself() {
-        let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
-        let (to_here, here) = mpsc::channel(SEND_QUEUE_DEPTH);
-        let ((mut client, near), (mut program, far)) = (duplex(1 << 12), duplex(1 << 12));
+    async fn tunnel_relays_all_bytes_in_both_directions_with_half_close() {
+        let (remote_tx, remote_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let (local_tx, local_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let ((mut client, local_io), (mut process, remote_io)) = (duplex(1 << 12), duplex(1 << 12));
         let signals = Mutex::default();
         let sent: Vec<u8> = (0..3_u32 << 20).map(|number| (number % 251) as u8).collect();
-        let asking = async {
+        let client_task = async {
             client.write_all(&sent).await.unwrap();
             client.shutdown().await.unwrap();
-            let mut answer = Vec::new();
-            client.read_to_end(&mut answer).await.unwrap();
-            assert!(answer == sent);
+            let mut echoed = Vec::new();
+            client.read_to_end(&mut echoed).await.unwrap();
+            assert!(echoed == sent);
         };
-        let answering = async {
-            let mut heard = Vec::new();
-            program.read_to_end(&mut heard).await.unwrap();
-            program.write_all(&heard).await.unwrap();
-            program.shutdown().await.unwrap();
+        let echo_task = async {
+            let mut received = Vec::new();
+            process.read_to_end(&mut received).await.unwrap();
+            process.write_all(&received).await.unwrap();
+            process.shutdown().await.unwrap();
         };
-        let carried = join(side(near, here, to_there, &signals), side(far, there, to_here, &signals));
-        let ((), (), (one, other)) = tokio::join!(asking, answering, carried);
+        let relays =
+            join(side(local_io, local_rx, remote_tx, &signals), side(remote_io, remote_rx, local_tx, &signals));
+        let ((), (), (one, other)) = tokio::join!(client_task, echo_task, relays);
         assert_eq!((one, other), (Ok(()), Ok(())));
     }
 
     #[tokio::test]
-    async fn a_signal_overtakes_what_the_program_does_not_read() {
-        let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
-        let (to_here, mut here) = mpsc::channel(1 << 10);
-        let (_program, far) = duplex(16);
+    async fn tunnel_signal_overtakes_unread_input() {
+        let (remote_tx, remote_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let (local_tx, mut local_rx) = mpsc::channel(1 << 10);
+        let (_process, remote_io) = duplex(16);
         let signals = Mutex::default();
         let sending = async {
             for _ in 0..WINDOW / READ_SIZE {
-                to_there.send(tunnel_message(Part::Data(vec![0; READ_SIZE]))).await.unwrap();
+                remote_tx.send(tunnel_message(Part::Data(vec![0; READ_SIZE]))).await.unwrap();
             }
-            to_there.send(tunnel_message(Part::Signal(2))).await.unwrap();
-            to_there.send(tunnel_message(Part::Data(vec![0]))).await.unwrap();
+            remote_tx.send(tunnel_message(Part::Signal(2))).await.unwrap();
+            remote_tx.send(tunnel_message(Part::Data(vec![0]))).await.unwrap();
         };
-        let ((), end) = tokio::join!(sending, side(far, there, to_here, &signals));
+        let ((), end) = tokio::join!(sending, side(remote_io, remote_rx, local_tx, &signals));
         assert_eq!(*signals.lock().unwrap(), [2]);
-        // One more byte than the program's silence allows.
+        // The sender exceeded the window by one byte, since the process read nothing.
         assert_eq!(end.unwrap_err().kind(), ErrorKind::Internal);
-        assert!(here.try_recv().is_err(), "nothing was taken");
+        assert!(local_rx.try_recv().is_err(), "nothing was taken");
     }
 
     #[tokio::test]
-    async fn a_side_that_goes_without_a_word_is_missed_and_one_that_said_all_is_not() {
+    async fn tunnel_disconnect_is_error_unless_eof_was_sent() {
         for (last, ends_well) in [(b"x".to_vec(), false), (Vec::new(), true)] {
-            let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
-            let (to_here, _here) = mpsc::channel(SEND_QUEUE_DEPTH);
-            let (_program, far) = duplex(16);
-            to_there.send(tunnel_message(Part::Data(last))).await.unwrap();
-            drop(to_there);
-            assert_eq!(side(far, there, to_here, &Mutex::default()).await.is_ok(), ends_well);
+            let (remote_tx, remote_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+            let (local_tx, _local_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+            let (_process, remote_io) = duplex(16);
+            remote_tx.send(tunnel_message(Part::Data(last))).await.unwrap();
+            drop(remote_tx);
+            assert_eq!(side(remote_io, remote_rx, local_tx, &Mutex::default()).await.is_ok(), ends_well);
         }
     }
 
     #[tokio::test]
-    async fn a_program_that_reads_nothing_does_not_outlive_its_client() {
-        let (to_there, there) = mpsc::channel(SEND_QUEUE_DEPTH);
-        let (to_here, here) = mpsc::channel(SEND_QUEUE_DEPTH);
-        let (mut program, far) = duplex(16);
+    async fn tunnel_to_non_reading_process_closes_when_client_disconnects() {
+        let (remote_tx, remote_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let (local_tx, local_rx) = mpsc::channel(SEND_QUEUE_DEPTH);
+        let (mut process, remote_io) = duplex(16);
         for data in [vec![0; 100], Vec::new()] {
-            to_there.send(tunnel_message(Part::Data(data))).await.unwrap();
+            remote_tx.send(tunnel_message(Part::Data(data))).await.unwrap();
         }
-        drop((to_there, here));
-        assert_eq!(side(far, there, to_here, &Mutex::default()).await, Ok(()));
-        let mut left = Vec::new();
-        program.read_to_end(&mut left).await.unwrap();
-        assert!(left.len() <= 16, "it was hung up on");
+        drop((remote_tx, local_rx));
+        assert_eq!(side(remote_io, remote_rx, local_tx, &Mutex::default()).await, Ok(()));
+        let mut remaining = Vec::new();
+        process.read_to_end(&mut remaining).await.unwrap();
+        assert!(remaining.len() <= 16, "it was hung up on");
     }
 
     #[tokio::test]
-    async fn what_nobody_reads_any_more_is_not_fetched() {
+    async fn tunnel_forward_ends_when_local_reader_closes() {
         let (sender, _sent) = mpsc::channel(SEND_QUEUE_DEPTH);
         let first = futures::stream::iter([Ok(tunnel_message(Part::Data(vec![0])))]);
         let parts = first.chain(futures::stream::pending()).boxed();
-        let (client, near) = duplex(16);
+        let (client, local_io) = duplex(16);
         drop(client);
         let tunnel = Tunnel { opened: TunnelOpened::default(), parts, sender };
-        assert_eq!(tunnel.forward(near).await, Ok(()));
+        assert_eq!(tunnel.forward(local_io).await, Ok(()));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct UsageHub(Arc<Inner>);
 struct Inner {
     /// The number of subscribers.
     lookers: watch::Sender<usize>,
-    told: Mutex<UsageByNode>,
+    reports: Mutex<UsageByNode>,
 }
 
 /// A subscription, which ends when it is dropped.
@@ -32,10 +32,11 @@ pub(crate) struct UsageSubscription(UsageHub);
 pub(crate) fn filter_usage_by_node(
     view: &View,
     node: &NodeId,
-    told: Vec<TaskUsage>,
+    reported: Vec<TaskUsage>,
 ) -> impl Iterator<Item = (TaskId, TaskUsage)> {
-    let is_own = move |usage: &TaskUsage| view.tasks().get(usage.task_id.as_str()).is_some_and(|t| t.node_id == *node);
-    told.into_iter().filter(is_own).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
+    let is_on_node =
+        move |usage: &TaskUsage| view.tasks().get(usage.task_id.as_str()).is_some_and(|t| t.node_id == *node);
+    reported.into_iter().filter(is_on_node).map(|usage| (TaskId::from(usage.task_id.as_str()), usage))
 }
 
 impl UsageHub {
@@ -54,16 +55,16 @@ impl UsageHub {
     }
 
     /// Stores a node's complete report of its own tasks.
-    pub(crate) fn store_node_report(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
-        let own = filter_usage_by_node(view, node, told).collect();
-        let mut known = self.latest_reports();
+    pub(crate) fn store_node_report(&self, view: &View, node: &NodeId, reported: Vec<TaskUsage>) {
+        let node_usage = filter_usage_by_node(view, node, reported).collect();
+        let mut reports = self.latest_reports();
         if *self.0.lookers.borrow() > 0 {
-            known.insert(node.clone(), own);
+            reports.insert(node.clone(), node_usage);
         }
     }
 
     fn latest_reports(&self) -> MutexGuard<'_, UsageByNode> {
-        self.0.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -76,13 +77,13 @@ impl UsageSubscription {
 
 impl Drop for UsageSubscription {
     fn drop(&mut self) {
-        let mut known = self.0.latest_reports();
+        let mut reports = self.0.latest_reports();
         let is_last = self.0.0.lookers.send_if_modified(|count| {
             *count -= 1;
             *count == 0
         });
         if is_last {
-            known.clear();
+            reports.clear();
         }
     }
 }
@@ -95,24 +96,24 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn what_nobody_looks_at_is_not_kept_and_no_node_tells_of_anothers_tasks() {
+    fn usage_is_stored_only_with_subscribers_and_for_reporting_nodes_tasks() {
         let mut view = View::default();
         let task = |id: &str, node: &str| create(Task { id: id.into(), node_id: node.into(), ..Task::default() });
         let actions = vec![task("a", "n1"), task("b", "n2")];
         view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
         let usage = |id: &str| TaskUsage { task_id: id.into(), memory_bytes: 7, ..TaskUsage::default() };
-        let (looks, node) = (UsageHub::default(), NodeId::from("n1"));
-        let mut watched = looks.watch_subscriber_count();
-        looks.store_node_report(&view, &node, vec![usage("a")]);
-        let (first, second) = (looks.subscribe(), looks.subscribe());
+        let (hub, node) = (UsageHub::default(), NodeId::from("n1"));
+        let mut watched = hub.watch_subscriber_count();
+        hub.store_node_report(&view, &node, vec![usage("a")]);
+        let (first, second) = (hub.subscribe(), hub.subscribe());
         assert!(
             first.latest_reports().is_empty() && watched.has_changed().unwrap() && *watched.borrow_and_update() == 2
         );
-        looks.store_node_report(&view, &node, vec![usage("a"), usage("b"), usage("gone")]);
+        hub.store_node_report(&view, &node, vec![usage("a"), usage("b"), usage("gone")]);
         assert_eq!(first.latest_reports()["n1"].keys().map(TaskId::as_str).collect::<Vec<_>>(), ["a"]);
         drop(first);
         assert!(!watched.has_changed().unwrap() && !second.latest_reports().is_empty());
         drop(second);
-        assert!(watched.has_changed().unwrap() && looks.latest_reports().is_empty());
+        assert!(watched.has_changed().unwrap() && hub.latest_reports().is_empty());
     }
 }

@@ -82,10 +82,10 @@ impl Assigned {
         })
     }
 
-    /// The secrets and configs that its tasks need.
+    /// The secrets and configs that the node's tasks need.
     pub(crate) fn secrets_and_configs(&self) -> impl Iterator<Item = &Arc<AssignedBlob>> {
         self.set.range(AssignmentKey::Blob(BlobId::default(), 0)..).filter_map(|(_, assignment)| match assignment {
-            Assignment::Blob(blob) => Some(blob),
+            Assignment::Blob(item) => Some(item),
             _ => None,
         })
     }

@@ -150,7 +150,7 @@ impl Queue {
 }
 
 impl WorkerStateDir {
-    /// Opens or makes the directory. `run_dir` is only probed.
+    /// Opens or creates the directory. `run_dir` is only probed.
     ///
     /// # Errors
     /// If the directory or the writing thread cannot be made.
@@ -178,13 +178,13 @@ impl WorkerStateDir {
             state.files.insert(self.root.join("probe"), Content::Probe(self.run_dir.join("probe")));
             self.queue.changed.notify_all();
         }
-        let (reason, patience_ms) = match state.refusal.clone() {
+        let (reason, timeout_ms) = match state.refusal.clone() {
             Some(refusal) => (refusal, WRITE_FAILURE_MS),
             None if state.is_writing => (format!("the disk of {} does not answer", self.root.display()), WRITE_HANG_MS),
             None => return None,
         };
         let since = *state.noticed.get_or_insert(now);
-        (now.saturating_duration_since(since) >= timing.scaled_millis(patience_ms)).then_some(reason)
+        (now.saturating_duration_since(since) >= timing.scaled_millis(timeout_ms)).then_some(reason)
     }
 
     /// Probes the disk at the next health check: it may have space for these small files, but not for a container.
@@ -305,12 +305,13 @@ fn write_state_file(path: &Path, content: &Content) -> Result<(), FileError> {
 
 fn write_probe_files(path: &Path) -> Result<(), FileError> {
     let empty: Vec<PathBuf> = (0..PROBE_FILES).map(|number| path.with_extension(number.to_string())).collect();
-    let made = empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
-    let made = made.and_then(|()| write_state_file(path, &Content::Bytes([0_u8].repeat(PROBE_BYTES))));
+    let written =
+        empty.iter().try_for_each(|file| std::fs::write(file, b"").map_err(FileError::context("write", file)));
+    let written = written.and_then(|()| write_state_file(path, &Content::Bytes([0_u8].repeat(PROBE_BYTES))));
     for file in empty {
         std::fs::remove_file(file).ok();
     }
-    made.and_then(|()| write_state_file(path, &Content::Nothing))
+    written.and_then(|()| write_state_file(path, &Content::Nothing))
 }
 
 #[cfg(test)]
@@ -318,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_come_back_and_torn_files_do_not() {
+    fn worker_state_reloads_tasks_and_deletes_torn_files() {
         let root = tempfile::tempdir().unwrap();
         let disk = WorkerStateDir::open(root.path(), root.path()).unwrap();
         let task = Task { id: "a".into(), slot: 3, ..Task::default() };
@@ -366,13 +367,13 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_refuses_or_hangs_is_told_of_until_it_works() {
+    fn failing_or_hung_worker_disk_is_reported_until_it_recovers() {
         let directory = tempfile::tempdir().unwrap();
         let run_dir = directory.path().to_owned();
         let disk =
             WorkerStateDir { root: directory.path().join("blocked"), run_dir, queue: Arc::default(), writer: None };
-        let begun = Instant::now();
-        let trouble = |seconds| disk.check_health(begun + Duration::from_secs(seconds), Timing::default());
+        let start = Instant::now();
+        let error_at = |seconds| disk.check_health(start + Duration::from_secs(seconds), Timing::default());
         let work = || {
             for (path, content) in disk.queue.wait_for_queued_writes(Duration::ZERO).unwrap() {
                 disk.queue.write_state_file(&path, content);
@@ -381,38 +382,38 @@ mod tests {
         std::fs::write(&disk.root, b"").unwrap();
         disk.store_lease_expiry(7);
         work();
-        assert_eq!(trouble(0), None);
+        assert_eq!(error_at(0), None);
         work();
-        assert!(trouble(10).unwrap().contains("blocked"));
+        assert!(error_at(10).unwrap().contains("blocked"));
         std::fs::remove_file(&disk.root).unwrap();
         std::fs::create_dir(&disk.root).unwrap();
         work();
         // The write that had failed.
         work();
-        assert_eq!(trouble(15), None);
+        assert_eq!(error_at(15), None);
         disk.queue.lock().is_writing = true;
-        assert_eq!((trouble(20), trouble(79)), (None, None));
-        assert!(trouble(80).unwrap().ends_with("does not answer"));
-        // Some files can be made, but too few.
+        assert_eq!((error_at(20), error_at(79)), (None, None));
+        assert!(error_at(80).unwrap().ends_with("does not answer"));
+        // Some probe files can be created, but too few.
         std::fs::create_dir(disk.root.join("probe.9")).unwrap();
         disk.request_free_space_probe();
-        assert!(trouble(85).is_some());
+        assert!(error_at(85).is_some());
         work();
-        assert!(trouble(90).unwrap().contains("probe.9"));
+        assert!(error_at(90).unwrap().contains("probe.9"));
         assert_eq!(std::fs::read_dir(&disk.root).unwrap().count(), 2, "the lease and probe.9");
         std::fs::remove_dir(disk.root.join("probe.9")).unwrap();
         work();
-        // The disk is well, and the memory is not.
+        // The disk is healthy, but the in-memory run directory is not.
         std::fs::create_dir(disk.run_dir.join("probe.7")).unwrap();
         disk.request_free_space_probe();
-        assert_eq!(trouble(95), None);
+        assert_eq!(error_at(95), None);
         work();
-        assert_eq!(trouble(100), None);
-        assert!(trouble(110).unwrap().contains("probe.7"));
+        assert_eq!(error_at(100), None);
+        assert!(error_at(110).unwrap().contains("probe.7"));
     }
 
     #[test]
-    fn a_rest_ends_for_what_is_urgent_and_for_closing() {
+    fn worker_write_queue_skips_delay_on_flush_or_close() {
         let (queue, for_ever) = (Queue::default(), Duration::from_secs(3600));
         queue.enqueue_write("a".into(), Content::Nothing);
         queue.enqueue_write("b".into(), Content::Nothing);

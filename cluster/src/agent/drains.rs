@@ -60,14 +60,14 @@ impl TaskDrainer {
         };
         let Ok(channel) = managers.channel(ConnectionKind::Calls).await else { return false };
         let request = DrainedRequest { session_id, task_id: task.to_string() };
-        let answer = DispatcherClient::new(channel).drained(request).await;
-        answer.is_ok_and(|answer| !answer.into_inner().unsure)
+        let response = DispatcherClient::new(channel).drained(request).await;
+        response.is_ok_and(|response| !response.into_inner().unsure)
     }
 
-    /// Waits until the container has no inbound connections, for at most `longest`.
-    pub(super) async fn wait_for_connections_to_close(&self, controller: &dyn Controller, longest: Duration) {
-        let begun = self.clock.instant();
-        while self.clock.instant().saturating_duration_since(begun) < longest {
+    /// Waits until the container has no inbound connections, for at most `max_wait`.
+    pub(super) async fn wait_for_connections_to_close(&self, controller: &dyn Controller, max_wait: Duration) {
+        let start = self.clock.instant();
+        while self.clock.instant().saturating_duration_since(start) < max_wait {
             match controller.connections().await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => self.clock.sleep(CONNECTION_POLL_INTERVAL).await,
@@ -86,7 +86,7 @@ mod tests {
     use crate::agent::ConnectError;
     use crate::env::ManualClock;
 
-    /// It never answers.
+    /// Managers that never respond.
     struct Hanging;
 
     #[async_trait]
@@ -103,18 +103,18 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_machine_has_more_time_until_a_task_is_stopped_all_the_same() {
-        let hands = ManualClock::starting_at(1);
-        let (_session, told) = watch::channel(Some(SessionMessage::default()));
-        let managers: Session = (Arc::new(Hanging), told);
+    fn task_drain_waits_for_unresponsive_managers_until_configured_timeout() {
+        let manual_clock = ManualClock::starting_at(1);
+        let (_session, session_rx) = watch::channel(Some(SessionMessage::default()));
+        let managers: Session = (Arc::new(Hanging), session_rx);
         let longest = Duration::from_secs(8);
-        let drains = TaskDrainer::new(Some(managers), Duration::ZERO, longest, Arc::new(hands.clone()));
+        let drains = TaskDrainer::new(Some(managers), Duration::ZERO, longest, Arc::new(manual_clock.clone()));
         let task = TaskId::from("t");
-        let mut asking = Box::pin(drains.wait_until_unrouted(&task));
-        assert!((&mut asking).now_or_never().is_none());
-        hands.advance(longest - Duration::from_secs(1));
-        assert!((&mut asking).now_or_never().is_none());
-        hands.advance(Duration::from_secs(1));
-        assert!(asking.now_or_never().is_some());
+        let mut waiting = Box::pin(drains.wait_until_unrouted(&task));
+        assert!((&mut waiting).now_or_never().is_none());
+        manual_clock.advance(longest - Duration::from_secs(1));
+        assert!((&mut waiting).now_or_never().is_none());
+        manual_clock.advance(Duration::from_secs(1));
+        assert!(waiting.now_or_never().is_some());
     }
 }

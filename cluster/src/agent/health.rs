@@ -243,8 +243,8 @@ mod tests {
         let mut node = Fixture::new();
         node.network.tables.networks.push(AssignedNetwork { id: "mesh".into(), ingress: true, ..Default::default() });
         let fail = |node: &Fixture, id: &str| {
-            let (missing, trouble) = ([(id.into(), "taken".to_owned())].into(), Some("taken".to_owned()));
-            let result = NetworkConfigResult { missing, trouble, changes: 0 };
+            let (missing, error) = ([(id.into(), "taken".to_owned())].into(), Some("taken".to_owned()));
+            let result = NetworkConfigResult { missing, trouble: error, changes: 0 };
             (0..2).for_each(|_| assert_eq!(node.change(Ok(result.clone())), ""));
             node.health.serving_error()
         };
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_error_lasts_until_there_is_a_new_certificate_or_no_more_attempts() {
+    fn certificate_renewal_error_clears_on_new_certificate_or_end_of_attempts() {
         let node = Fixture::new();
         node.health.set_certificate_expiry(5);
         node.health.set_renewal_error(Some("refused".to_owned()), node.clock.instant());

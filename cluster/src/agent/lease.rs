@@ -44,7 +44,7 @@ pub(super) struct Lease {
     clock: Arc<dyn Clock>,
     length: Duration,
     until: Mutex<Moment>,
-    /// How often it was renewed.
+    /// The number of renewals so far.
     renewals: watch::Sender<u64>,
 }
 
@@ -52,9 +52,9 @@ impl Lease {
     /// Resumes the previous agent's lease, given its expiry in nanoseconds since the epoch. A node that had none starts
     /// with a full lease.
     pub(super) fn resume_from_expiry(clock: Arc<dyn Clock>, length: Duration, until_ns: Option<i64>) -> Self {
-        let left =
+        let remaining =
             until_ns.map(|until| Duration::from_nanos(until.saturating_sub(clock.now_ns()).max(0).unsigned_abs()));
-        let until = Moment::now(clock.as_ref()).plus_duration(left.unwrap_or(length).min(length));
+        let until = Moment::now(clock.as_ref()).plus_duration(remaining.unwrap_or(length).min(length));
         Self { clock, length, until: Mutex::new(until), renewals: watch::Sender::default() }
     }
 
@@ -91,11 +91,11 @@ impl Lease {
     /// Waits until the lease expires.
     pub(super) async fn wait_until_expired(&self) {
         loop {
-            let left = self.time_until_expiry();
-            if left.is_zero() {
+            let remaining = self.time_until_expiry();
+            if remaining.is_zero() {
                 return;
             }
-            self.clock.sleep(left.min(EXPIRY_POLL_INTERVAL)).await;
+            self.clock.sleep(remaining.min(EXPIRY_POLL_INTERVAL)).await;
         }
     }
 
@@ -113,40 +113,40 @@ mod tests {
     const LENGTH: Duration = Duration::from_secs(15);
 
     #[test]
-    fn it_counts_from_the_question_and_outlives_the_agent() {
-        let hands = ManualClock::starting_at(1_000_000_000_000);
-        let clock: Arc<dyn Clock> = Arc::new(hands.clone());
+    fn fencing_lease_counts_from_request_time_and_survives_agent_restart() {
+        let manual_clock = ManualClock::starting_at(1_000_000_000_000);
+        let clock: Arc<dyn Clock> = Arc::new(manual_clock.clone());
         let lease = Lease::resume_from_expiry(clock.clone(), LENGTH, None);
         assert_eq!(lease.time_until_expiry(), LENGTH);
         let sent = lease.current_time();
-        hands.advance(Duration::from_secs(4));
+        manual_clock.advance(Duration::from_secs(4));
         let until = lease.renew(sent);
         assert_eq!((lease.time_until_expiry(), until), (Duration::from_secs(11), clock.now_ns() + 11_000_000_000));
-        hands.advance(Duration::from_secs(5));
+        manual_clock.advance(Duration::from_secs(5));
         assert_eq!(
             Lease::resume_from_expiry(clock.clone(), LENGTH, Some(until)).time_until_expiry(),
             Duration::from_secs(6)
         );
-        hands.advance(Duration::from_secs(7));
+        manual_clock.advance(Duration::from_secs(7));
         assert_eq!(Lease::resume_from_expiry(clock.clone(), LENGTH, Some(until)).time_until_expiry(), Duration::ZERO);
-        // Whatever the clock says meanwhile, it is never longer.
+        // A resumed lease never exceeds its full length, whatever the wall clock reads.
         assert_eq!(Lease::resume_from_expiry(clock, LENGTH, Some(i64::MAX)).time_until_expiry(), LENGTH);
         assert_eq!(lease.time_until_expiry(), Duration::ZERO);
     }
 
     #[test]
-    fn it_goes_on_while_the_machine_sleeps() {
-        let hands = ManualClock::starting_at(1_000_000_000_000);
-        let lease = Lease::resume_from_expiry(Arc::new(hands.clone()), LENGTH, None);
+    fn fencing_lease_expires_while_host_is_suspended() {
+        let manual_clock = ManualClock::starting_at(1_000_000_000_000);
+        let lease = Lease::resume_from_expiry(Arc::new(manual_clock.clone()), LENGTH, None);
         let sent = lease.current_time();
-        hands.set_wall_clock(hands.now() + Duration::from_secs(6));
+        manual_clock.set_wall_clock(manual_clock.now() + Duration::from_secs(6));
         assert_eq!(lease.time_until_expiry(), Duration::from_secs(9));
-        hands.set_wall_clock(hands.now() + Duration::from_secs(3600));
+        manual_clock.set_wall_clock(manual_clock.now() + Duration::from_secs(3600));
         assert_eq!(lease.time_until_expiry(), Duration::ZERO);
         lease.renew(sent);
         assert_eq!(lease.time_until_expiry(), Duration::ZERO, "the question is as old");
         lease.renew(lease.current_time());
-        hands.set_wall_clock(hands.now() - Duration::from_secs(3600));
+        manual_clock.set_wall_clock(manual_clock.now() - Duration::from_secs(3600));
         assert_eq!(lease.time_until_expiry(), LENGTH, "a clock that is set back gives nothing");
     }
 }

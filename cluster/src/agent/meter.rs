@@ -31,12 +31,12 @@ impl UsageSampler {
 
     /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.
     pub(super) async fn sample_task_usage(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
-        let asked: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
-        self.last.retain(|known, _| asked.contains(known.as_str()));
-        let known: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
+        let requested: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
+        self.last.retain(|task_id, _| requested.contains(task_id.as_str()));
+        let task_id: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
         let (mut found, mut read) = (Vec::new(), Vec::new());
         let reading = async {
-            for part in known.chunks(BATCH_SIZE) {
+            for part in task_id.chunks(BATCH_SIZE) {
                 let used = self.executor.usage(part.to_vec()).await;
                 let now = self.clock.instant();
                 found.extend(used.into_iter().map(|(task, usage)| (task, usage, now)));

@@ -67,7 +67,7 @@ pub(crate) trait ManagerLink: Send + Sync + 'static {
     /// Reports that the last channel failed, so that the next call returns another.
     fn failed(&self);
 
-    /// Looks for a manager that answers, for the next session.
+    /// Finds a responsive manager for the next session.
     async fn find(&self) {}
 
     /// Whether a preferred manager, other than the one in use, is ready to forward this session.
@@ -103,7 +103,7 @@ impl ManagerLink for Managers {
 pub(crate) struct AgentConfig {
     /// This node.
     pub node_id: NodeId,
-    /// A directory of its own (ROOT/swarm/worker), made if missing.
+    /// The worker's state directory (ROOT/swarm/worker), created if missing.
     pub state_dir: PathBuf,
     /// A directory on the same filesystem as the containers' in-memory state (RUN_ROOT/swarm), probed for free space.
     pub run_dir: PathBuf,
@@ -111,7 +111,7 @@ pub(crate) struct AgentConfig {
     pub executor: Arc<dyn Executor>,
     /// The connection to the managers.
     pub managers: Arc<dyn ManagerLink>,
-    /// Address to which the other nodes send VXLAN to us.
+    /// The address at which this node receives VXLAN traffic from other nodes.
     pub data_path_addr: String,
     /// Gets every message of a session: this node's object (its role may have changed), the managers, the root
     /// certificate.
@@ -121,13 +121,13 @@ pub(crate) struct AgentConfig {
     /// The issuer of the node's certificate, and the roots it trusts; a change restarts the session.
     pub authority: watch::Sender<NodeAuthority>,
     /// Publishes why the node has had no session for some time, while that lasts.
-    pub trouble: watch::Sender<Option<String>>,
+    pub session_error: watch::Sender<Option<String>>,
     /// The node's health, as reported to the leader.
     pub health: HealthState,
     /// Time limits of calls to the managers.
     pub timing: Timing,
     /// The clock and the random number generator.
-    pub surroundings: AgentEnv,
+    pub env: AgentEnv,
 }
 
 /// The worker.
@@ -162,14 +162,14 @@ impl Agent {
 
     /// Reconnects with exponential backoff whenever the session ends; never returns.
     async fn maintain_leader_session(&self, worker: &mut Worker) {
-        let clock = self.config.surroundings.clock.clone();
+        let clock = self.config.env.clock.clone();
         let mut backoff = BACKOFF_MIN;
         let mut lost_at = None;
         loop {
             let mut registered = false;
             let taken_in = || {
                 registered = true;
-                self.config.trouble.send_replace(None);
+                self.config.session_error.send_replace(None);
             };
             crate::liveness::waiting("a manager that answers", self.config.managers.find()).await;
             let error = session::run_leader_session(&self.config, worker, taken_in).await;
@@ -180,7 +180,7 @@ impl Agent {
             // The threshold is longer than an election takes.
             let lost = clock.instant().saturating_duration_since(*lost_at.get_or_insert_with(|| clock.instant()));
             if error.is_forbidden() || lost >= self.config.timing.scaled_millis(SESSION_LOSS_REPORT_MS) {
-                self.config.trouble.send_replace(Some(format!("no session with a manager: {error}")));
+                self.config.session_error.send_replace(Some(format!("no session with a manager: {error}")));
             }
             match &error {
                 SessionError::Described | SessionError::Moves => tracing::info!(%error, "registering again"),
@@ -190,7 +190,7 @@ impl Agent {
                 }
             }
             // Jitter, so that the agents of a lost manager do not all reconnect at once.
-            let pause = backoff.mul_f64(self.config.surroundings.chance.within(0.5..1.0));
+            let pause = backoff.mul_f64(self.config.env.chance.within(0.5..1.0));
             backoff = (backoff * 2).min(BACKOFF_MAX);
             clock.sleep(pause).await;
         }

@@ -30,12 +30,12 @@ pub(super) struct DataPlaneStatus {
     /// The networks that should be configured but are not, and why.
     pub missing: BTreeMap<NetworkId, String>,
     /// Why the last attempt could not change anything.
-    pub trouble: Option<String>,
+    pub error: Option<String>,
     /// The latest assignment set that is fully applied, apart from persistent failures.
     pub applied: Option<AssignmentSetId>,
 }
 
-/// Names a set of assignments.
+/// Identifies a set of assignments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AssignmentSetId {
     /// The session in which it arrived.
@@ -56,7 +56,7 @@ pub(super) struct DesiredNetwork {
 /// postpone a resync, and a change that arrived earlier does not wait for it.
 #[derive(Debug, Default)]
 struct ResyncSchedule {
-    given: Option<DesiredNetwork>,
+    last_desired: Option<DesiredNetwork>,
     /// When the next resync is due; `None` during one.
     due: Option<Instant>,
     /// A change finished after that time.
@@ -66,12 +66,16 @@ struct ResyncSchedule {
 impl ResyncSchedule {
     /// The state to pass to the executor in this iteration.
     fn next_desired_state(&mut self, newest: impl FnOnce() -> Option<DesiredNetwork>) -> Option<DesiredNetwork> {
-        let next = if std::mem::take(&mut self.is_overdue) { self.given.clone() } else { newest() };
-        let is_same = self.given.iter().zip(&next).all(|(given, next)| Arc::ptr_eq(&given.network, &next.network));
+        let next = if std::mem::take(&mut self.is_overdue) { self.last_desired.clone() } else { newest() };
+        let is_same = self
+            .last_desired
+            .iter()
+            .zip(&next)
+            .all(|(last_desired, next)| Arc::ptr_eq(&last_desired.network, &next.network));
         if is_same {
             self.due = None;
         }
-        self.given.clone_from(&next);
+        self.last_desired.clone_from(&next);
         next
     }
 
@@ -83,21 +87,21 @@ impl ResyncSchedule {
     }
 }
 
-/// Applies each state from `wanted` until `stop`, and publishes the result in `carried`.
+/// Applies each state from `desired` until `stop`, and publishes the result in `carried`.
 pub(super) async fn reconcile_data_plane(
     executor: Arc<dyn Executor>,
-    AgentEnv { clock, measures, .. }: AgentEnv,
+    AgentEnv { clock, measures: metrics, .. }: AgentEnv,
     health: HealthState,
-    mut wanted: watch::Receiver<Option<DesiredNetwork>>,
+    mut desired: watch::Receiver<Option<DesiredNetwork>>,
     carried: watch::Sender<DataPlaneStatus>,
     stop: CancellationToken,
 ) {
     let mut retry = RETRY_MIN;
     // The tables that were fully applied at the last check.
-    let mut made: Option<Arc<NodeNetwork>> = None;
+    let mut configured: Option<Arc<NodeNetwork>> = None;
     // The previous attempt's error.
-    let mut lasting: Option<String> = None;
-    let mut looks = ResyncSchedule::default();
+    let mut previous_error: Option<String> = None;
+    let mut resync = ResyncSchedule::default();
     let configure = |network: Arc<NodeNetwork>| {
         let (health, clock, executor) = (&health, clock.as_ref(), &executor);
         async move {
@@ -111,11 +115,13 @@ pub(super) async fn reconcile_data_plane(
         }
     };
     loop {
-        let begun = clock.instant();
-        let newest = looks.next_desired_state(|| wanted.borrow_and_update().clone());
-        let is_made = |newest: &DesiredNetwork| made.as_ref().is_some_and(|made| Arc::ptr_eq(made, &newest.network));
-        let is_news = newest.as_ref().is_some_and(|newest| !is_made(newest));
-        if let Some(newest) = newest.as_ref().filter(|_| is_news) {
+        let started = clock.instant();
+        let newest = resync.next_desired_state(|| desired.borrow_and_update().clone());
+        let is_configured = |newest: &DesiredNetwork| {
+            configured.as_ref().is_some_and(|configured| Arc::ptr_eq(configured, &newest.network))
+        };
+        let is_change = newest.as_ref().is_some_and(|newest| !is_configured(newest));
+        if let Some(newest) = newest.as_ref().filter(|_| is_change) {
             // No task may join a network that is about to be removed.
             let staying: BTreeSet<&NetworkId> = newest.network.tables.networks.iter().map(|it| &it.id).collect();
             carried.send_if_modified(|carried| {
@@ -124,40 +130,40 @@ pub(super) async fn reconcile_data_plane(
                 false
             });
         }
-        let span = network_apply_span(is_news);
+        let span = network_apply_span(is_change);
         let pause = match newest {
             None => Duration::MAX,
-            // A half-made change is not interrupted, or the kernel and the plan would differ until the next one.
+            // Do not interrupt a change in progress, or the kernel and the plan would differ until the next change.
             Some(DesiredNetwork { network, set }) => match traced(span, configure(network.clone())).await {
-                Ok(NetworkConfigResult { missing, trouble, changes }) => {
-                    let took = clock.instant().saturating_duration_since(begun);
-                    measures.observe_network_apply(took, if is_news { 0 } else { changes });
-                    made = trouble.is_none().then(|| network.clone());
-                    if let Some(error) = &trouble {
+                Ok(NetworkConfigResult { missing, trouble: failure, changes }) => {
+                    let took = clock.instant().saturating_duration_since(started);
+                    metrics.observe_network_apply(took, if is_change { 0 } else { changes });
+                    configured = failure.is_none().then(|| network.clone());
+                    if let Some(error) = &failure {
                         tracing::warn!(error, "not all of the node's networks could be configured");
                     }
                     let present = network.tables.networks.iter().filter(|n| !missing.contains_key(&n.id));
                     let networks = present.map(|n| n.id.clone()).collect();
                     // If a retry fails the same way, count the set as applied: a task drain that waits for this node
                     // would otherwise wait in vain.
-                    let is_applied = trouble.is_none() || trouble == lasting;
-                    let now = DataPlaneStatus { networks, missing, trouble: None, applied: set };
+                    let is_applied = failure.is_none() || failure == previous_error;
+                    let now = DataPlaneStatus { networks, missing, error: None, applied: set };
                     carried.send_if_modified(|carried| {
                         let applied = if is_applied { now.applied.clone() } else { carried.applied.clone() };
                         let now = DataPlaneStatus { applied, ..now.clone() };
                         std::mem::replace(carried, now.clone()) != now
                     });
-                    retry = if trouble.is_some() { (retry * 2).min(RETRY_MAX) } else { RETRY_MIN };
-                    lasting = trouble;
-                    if lasting.is_some() { retry } else { Duration::MAX }
+                    retry = if failure.is_some() { (retry * 2).min(RETRY_MAX) } else { RETRY_MIN };
+                    previous_error = failure;
+                    if previous_error.is_some() { retry } else { Duration::MAX }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "the node's networks could not be configured");
-                    let trouble = Some(error.to_string());
+                    let failure = Some(error.to_string());
                     carried.send_if_modified(|carried| {
-                        let news = carried.trouble != trouble;
-                        carried.trouble = trouble;
-                        news
+                        let is_modified = carried.error != failure;
+                        carried.error = failure;
+                        is_modified
                     });
                     retry = (retry * 2).min(RETRY_MAX);
                     retry
@@ -165,12 +171,12 @@ pub(super) async fn reconcile_data_plane(
             },
         };
         let ended = clock.instant();
-        let pause = looks.time_until_resync(ended).min(pause);
+        let pause = resync.time_until_resync(ended).min(pause);
         tokio::select! {
             () = stop.cancelled() => return,
             () = clock.sleep(pause) => continue,
             // A pending change is left for the iteration after the resync.
-            changed = wanted.changed(), if !looks.is_overdue => if changed.is_err() { return },
+            changed = desired.changed(), if !resync.is_overdue => if changed.is_err() { return },
         }
         if let Some(rest) = DEBOUNCE.checked_sub(clock.instant().saturating_duration_since(ended)) {
             clock.sleep(rest).await;
@@ -179,8 +185,8 @@ pub(super) async fn reconcile_data_plane(
 }
 
 /// Resyncs are not traced, as there is one every few seconds.
-fn network_apply_span(is_news: bool) -> Span {
-    match is_news {
+fn network_apply_span(is_change: bool) -> Span {
+    match is_change {
         true => tracing::info_span!(target: TRACED, "networks", error = Empty),
         false => Span::none(),
     }
@@ -195,13 +201,13 @@ mod tests {
     use crate::executor::{Controller, ExecutorError};
     use crate::model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
 
-    /// A machine on which the network `broken` cannot be made at the first attempt, or never.
+    /// A host on which creating the network `broken` fails once, or always.
     #[derive(Default)]
     struct Machine {
         attempts: std::sync::Mutex<u32>,
         never: bool,
-        /// How often it was given what it had been given last, and that.
-        looks: std::sync::Mutex<(u32, NodeNetwork)>,
+        /// How often the same configuration was applied again, and the last configuration.
+        resyncs: std::sync::Mutex<(u32, NodeNetwork)>,
     }
 
     #[async_trait]
@@ -211,8 +217,8 @@ mod tests {
         }
 
         async fn configure_network(&self, network: &NodeNetwork) -> Result<NetworkConfigResult, ExecutorError> {
-            let mut looks = self.looks.lock().unwrap();
-            *looks = (looks.0 + u32::from(looks.1 == *network), network.clone());
+            let mut resyncs = self.resyncs.lock().unwrap();
+            *resyncs = (resyncs.0 + u32::from(resyncs.1 == *network), network.clone());
             let mut attempts = self.attempts.lock().unwrap();
             *attempts += 1;
             let reason = "File exists".to_owned();
@@ -243,8 +249,8 @@ mod tests {
         }
     }
 
-    /// Two networks, in a set of this name.
-    fn wanted(name: &str) -> DesiredNetwork {
+    /// Two networks, in an assignment set called `name`.
+    fn desired_network(name: &str) -> DesiredNetwork {
         let assigned = |id: &str| AssignedNetwork { id: id.into(), ..AssignedNetwork::default() };
         let networks = vec![assigned("broken"), assigned("healthy")];
         let tables = NetworkTables { networks, ..NetworkTables::default() };
@@ -253,13 +259,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_network_that_can_never_be_made_keeps_nobody_waiting_for_the_others() {
-        let (wanting, receiver) = watch::channel(Some(wanted("1")));
-        let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
+    async fn permanently_failing_network_does_not_block_other_networks() {
+        let (desired_tx, receiver) = watch::channel(Some(desired_network("1")));
+        let (sender, mut status) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
-        let machine = Arc::new(Machine { never: true, ..Machine::default() });
+        let host = Arc::new(Machine { never: true, ..Machine::default() });
         let running = tokio::spawn(reconcile_data_plane(
-            machine,
+            host,
             AgentEnv::system(),
             HealthState::default(),
             receiver,
@@ -267,21 +273,21 @@ mod tests {
             stop.clone(),
         ));
         for name in ["1", "2"] {
-            let newest = wanted(name);
-            wanting.send(Some(newest.clone())).unwrap();
-            let come = carried.wait_for(|carried| carried.applied == newest.set).await.unwrap();
-            assert_eq!((come.networks.len(), come.missing.len()), (1, 1));
+            let newest = desired_network(name);
+            desired_tx.send(Some(newest.clone())).unwrap();
+            let applied_status = status.wait_for(|status| status.applied == newest.set).await.unwrap();
+            assert_eq!((applied_status.networks.len(), applied_status.missing.len()), (1, 1));
         }
         stop.cancel();
         running.await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_network_that_cannot_be_made_is_tried_again_and_the_others_are_carried() {
-        let newest = wanted("1");
+    async fn failed_network_is_retried_while_other_networks_are_ready() {
+        let newest = desired_network("1");
         let set = newest.set.clone();
-        let (_wanted, receiver) = watch::channel(Some(newest));
-        let (sender, mut carried) = watch::channel(DataPlaneStatus::default());
+        let (_desired_tx, receiver) = watch::channel(Some(newest));
+        let (sender, mut status) = watch::channel(DataPlaneStatus::default());
         let stop = CancellationToken::new();
         let running = tokio::spawn(reconcile_data_plane(
             Arc::new(Machine::default()),
@@ -291,20 +297,20 @@ mod tests {
             sender,
             stop.clone(),
         ));
-        carried.changed().await.unwrap();
-        let first = carried.borrow_and_update().clone();
+        status.changed().await.unwrap();
+        let first = status.borrow_and_update().clone();
         assert_eq!(first.networks, ["healthy".into()].into());
         assert_eq!(first.missing["broken"], "File exists");
-        assert_eq!((first.trouble, first.applied), (None, None));
-        carried.changed().await.unwrap();
-        let second = carried.borrow().clone();
+        assert_eq!((first.error, first.applied), (None, None));
+        status.changed().await.unwrap();
+        let second = status.borrow().clone();
         assert_eq!((second.networks.len(), second.applied), (2, set));
         assert!(second.missing.is_empty());
         stop.cancel();
         running.await.unwrap();
     }
 
-    /// In small steps, before each of which the others do what is due.
+    /// Advances the clock in small steps, letting other tasks run before each step.
     async fn pass(clock: &ManualClock, duration: Duration) {
         for _ in 0..duration.as_millis() / 5 {
             tokio::task::yield_now().await;
@@ -313,32 +319,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changes_put_no_look_off() {
-        for apart in [Duration::from_secs(9), DEBOUNCE / 2] {
-            let (wanting, receiver) = watch::channel(None);
+    async fn frequent_network_changes_do_not_postpone_periodic_resync() {
+        for interval in [Duration::from_secs(9), DEBOUNCE / 2] {
+            let (desired_tx, receiver) = watch::channel(None);
             let (stop, clock) = (CancellationToken::new(), Arc::new(ManualClock::starting_at(0)));
-            let machine = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
-            let surroundings = AgentEnv { clock: clock.clone(), ..AgentEnv::system() };
-            let carried = watch::Sender::default();
+            let host = Arc::new(Machine { attempts: 1.into(), ..Machine::default() });
+            let env = AgentEnv { clock: clock.clone(), ..AgentEnv::system() };
+            let status = watch::Sender::default();
             let running = tokio::spawn(reconcile_data_plane(
-                machine.clone(),
-                surroundings,
+                host.clone(),
+                env,
                 HealthState::default(),
                 receiver,
-                carried,
+                status,
                 stop.clone(),
             ));
-            let last = (0..).take_while(|number| apart * *number < RESYNC_INTERVAL * 7 / 2).last().unwrap();
+            let last = (0..).take_while(|number| interval * *number < RESYNC_INTERVAL * 7 / 2).last().unwrap();
             for number in 0..=last {
                 let network = NodeNetwork { data_path_addr: number.to_string(), ..NodeNetwork::default() };
-                wanting.send(Some(DesiredNetwork { network: Arc::new(network), set: None })).unwrap();
-                pass(&clock, apart).await;
+                desired_tx.send(Some(DesiredNetwork { network: Arc::new(network), set: None })).unwrap();
+                pass(&clock, interval).await;
             }
             pass(&clock, DEBOUNCE * 2).await;
             stop.cancel();
             running.await.unwrap();
-            let (looks, given) = machine.looks.lock().unwrap().clone();
-            assert_eq!((looks, given.data_path_addr), (3, last.to_string()), "with changes every {apart:?}");
+            let (resyncs, applied) = host.resyncs.lock().unwrap().clone();
+            assert_eq!((resyncs, applied.data_path_addr), (3, last.to_string()), "with changes every {interval:?}");
         }
     }
 }

@@ -47,7 +47,7 @@ pub(super) async fn serve_log_subscriptions(
     tasks: LocalTasks,
     tunnels: watch::Sender<()>,
 ) {
-    let clock = &config.surroundings.clock;
+    let clock = &config.env.clock;
     let publisher = Arc::new(Publisher {
         client: LogBrokerClient::new(channel),
         managers: config.managers.clone(),
@@ -165,18 +165,18 @@ fn read_logs(publisher: &Publisher, task_ids: &[TaskId], options: &LogOptions, s
     for task in tasks {
         let node_id = publisher.node_id.clone();
         let stream = publisher.executor.controller(&task).logs(options);
-        let named = stream.map(move |line| {
+        let labelled = stream.map(move |line| {
             let (service_id, task_id) = (task.service_id.clone(), task.id.clone());
             line.map(|line| TaskLine { service_id, task_id, node_id: node_id.clone(), line, origin: None })
         });
-        streams.push(named.boxed());
+        streams.push(labelled.boxed());
     }
     let lines = if options.follow { select_all(streams).boxed() } else { merge_by_time(streams).boxed() };
     lines.ready_chunks(LINES_PER_MESSAGE).boxed()
 }
 
 async fn send_batches(id: &str, mut batches: Batches, sender: mpsc::Sender<PublishLogsMessage>) {
-    let answer = |lines, end| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end });
+    let to_message = |lines, end| PublishLogsMessage::from(LogBatch { id: id.to_owned(), lines, end });
     let mut error = String::new();
     while let Some(chunk) = batches.next().await {
         let mut lines = Vec::new();
@@ -186,10 +186,10 @@ async fn send_batches(id: &str, mut batches: Batches, sender: mpsc::Sender<Publi
                 Err(reason) => error = reason.to_string(),
             }
         }
-        if sender.send(answer(lines, None)).await.is_err() {
+        if sender.send(to_message(lines, None)).await.is_err() {
             return;
         }
     }
     // A failed send means that the call has ended.
-    let _ = sender.send(answer(Vec::new(), Some(error))).await;
+    let _ = sender.send(to_message(Vec::new(), Some(error))).await;
 }

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use crate::model::{TaskId, TaskReport, TaskState};
 
-/// Statuses on their way to the leader.
+/// Task statuses that are pending delivery to the leader.
 #[derive(Debug, Default)]
 pub(super) struct Reporter {
     tasks: Mutex<BTreeMap<TaskId, Entry>>,
@@ -19,7 +19,7 @@ pub(super) struct Reporter {
 #[derive(Debug)]
 struct Entry {
     report: TaskReport,
-    taken: bool,
+    acknowledged: bool,
 }
 
 impl Reporter {
@@ -27,27 +27,27 @@ impl Reporter {
         work(&mut self.tasks.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A task has a new status.
+    /// Queues a task's new status.
     pub(super) fn queue_task_status(&self, task_id: &TaskId, report: TaskReport) {
-        self.with_locked_statuses(|tasks| tasks.insert(task_id.clone(), Entry { report, taken: false }));
+        self.with_locked_statuses(|tasks| tasks.insert(task_id.clone(), Entry { report, acknowledged: false }));
         self.arrived.notify_one();
     }
 
-    /// A task is no longer assigned.
+    /// Drops the status of a task that is no longer assigned.
     pub(super) fn remove_task_status(&self, task_id: &str) {
         self.with_locked_statuses(|tasks| tasks.remove(task_id));
     }
 
     /// Marks all statuses unacknowledged: a new session's leader may have missed what its predecessor acknowledged.
     pub(super) fn mark_all_unacknowledged(&self) {
-        self.with_locked_statuses(|tasks| tasks.values_mut().for_each(|entry| entry.taken = false));
+        self.with_locked_statuses(|tasks| tasks.values_mut().for_each(|entry| entry.acknowledged = false));
         self.arrived.notify_one();
     }
 
     /// The statuses that the leader has not acknowledged yet.
     pub(super) fn unacknowledged_statuses(&self) -> Vec<(TaskId, TaskReport)> {
         self.with_locked_statuses(|tasks| {
-            let waiting = tasks.iter().filter(|(_, entry)| !entry.taken);
+            let waiting = tasks.iter().filter(|(_, entry)| !entry.acknowledged);
             waiting.map(|(id, entry)| (id.clone(), entry.report.clone())).collect()
         })
     }
@@ -66,7 +66,7 @@ impl Reporter {
         self.with_locked_statuses(|tasks| {
             for (id, report) in reports {
                 if let Some(entry) = tasks.get_mut(id) {
-                    entry.taken |= entry.report == *report;
+                    entry.acknowledged |= entry.report == *report;
                 }
             }
         });
@@ -77,7 +77,7 @@ impl Reporter {
     pub(super) async fn wait_until_acknowledged(&self, task_id: &str) {
         loop {
             let took = self.took.notified();
-            if self.with_locked_statuses(|tasks| tasks.get(task_id).is_none_or(|entry| entry.taken)) {
+            if self.with_locked_statuses(|tasks| tasks.get(task_id).is_none_or(|entry| entry.acknowledged)) {
                 return;
             }
             took.await;
@@ -93,7 +93,7 @@ mod tests {
     use crate::model::TaskStatus;
 
     #[test]
-    fn what_changed_while_it_was_sent_is_sent_again() {
+    fn task_status_changed_during_send_is_sent_again() {
         let status = |state: TaskState| TaskReport::from(TaskStatus { state, ..TaskStatus::default() });
         let reporter = Reporter::default();
         reporter.queue_task_status(&"a".into(), status(TaskState::Starting));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn news_is_collected_until_the_last_start_has_ended() {
+    fn status_reporter_waits_until_no_task_is_starting() {
         let reporter = Reporter::default();
         let report = |task: &str, state| {
             reporter.queue_task_status(&task.into(), TaskReport::from(TaskStatus { state, ..TaskStatus::default() }))
@@ -115,10 +115,10 @@ mod tests {
         report("a", TaskState::Starting);
         report("b", TaskState::Starting);
         report("held", TaskState::Ready);
-        let mut settled = Box::pin(reporter.wait_until_none_starting());
+        let mut none_starting = Box::pin(reporter.wait_until_none_starting());
         report("a", TaskState::Running);
-        assert_eq!((&mut settled).now_or_never(), None);
+        assert_eq!((&mut none_starting).now_or_never(), None);
         report("b", TaskState::Failed);
-        assert_eq!(settled.now_or_never(), Some(()));
+        assert_eq!(none_starting.now_or_never(), Some(()));
     }
 }

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_task_that_can_move_is_given_up() {
+    fn start_retries_are_limited_only_for_reschedulable_tasks() {
         let task = Task { slot: 1, ..Task::default() };
         assert_eq!((minutes_until_given_up(&task, 1), minutes_until_given_up(&task, 10)), (Some(5), Some(40)));
         let changes: [fn(&mut Task); 5] = [

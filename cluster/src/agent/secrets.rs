@@ -21,13 +21,13 @@ pub(super) struct MissingBlob {
 
 impl SecretCache {
     /// Replaces the contents; returns false if nothing changed.
-    pub(super) fn replace_contents<'a>(&mut self, wanted: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
-        let wanted: BTreeMap<_, _> = wanted.map(|blob| ((blob.id.clone(), blob.version), blob.clone())).collect();
+    pub(super) fn replace_contents<'a>(&mut self, desired: impl Iterator<Item = &'a Arc<AssignedBlob>>) -> bool {
+        let desired: BTreeMap<_, _> = desired.map(|item| ((item.id.clone(), item.version), item.clone())).collect();
         let numbers = |blobs: &BTreeMap<_, Arc<AssignedBlob>>| -> Vec<_> {
-            blobs.values().map(|blob| (blob.id.clone(), blob.version, blob.number)).collect()
+            blobs.values().map(|item| (item.id.clone(), item.version, item.number)).collect()
         };
-        let differs = numbers(&wanted) != numbers(&self.0);
-        self.0 = wanted;
+        let differs = numbers(&desired) != numbers(&self.0);
+        self.0 = desired;
         differs
     }
 

@@ -57,10 +57,10 @@ pub(super) enum SessionError {
     /// No manager is reachable.
     #[error(transparent)]
     Connect(#[from] super::ConnectError),
-    /// A manager refused, or the connection broke.
+    /// A manager rejected the request, or the connection broke.
     #[error("{}", crate::transport::describe_status(.0))]
     Refused(Box<Status>),
-    /// A manager did not answer.
+    /// A manager did not respond.
     #[error("the manager did not answer {0} in time")]
     Timeout(&'static str),
     /// The stream ended.
@@ -92,22 +92,22 @@ impl From<Status> for SessionError {
 
 async fn call_with_timeout<T>(
     config: &AgentConfig,
-    what: &'static str,
+    operation: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
-    call_with_timeout_ms(RESPONSE_TIMEOUT_MS, config, what, call).await
+    call_with_timeout_ms(RESPONSE_TIMEOUT_MS, config, operation, call).await
 }
 
 async fn call_with_timeout_ms<T>(
     limit_ms: u64,
     config: &AgentConfig,
-    what: &'static str,
+    operation: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
     let call = crate::liveness::waiting("a response of the leader", call);
-    match config.surroundings.clock.timeout(config.timing.scaled_millis(limit_ms), call).await {
-        Ok(answer) => Ok(answer?.into_inner()),
-        Err(_) => Err(SessionError::Timeout(what)),
+    match config.env.clock.timeout(config.timing.scaled_millis(limit_ms), call).await {
+        Ok(response) => Ok(response?.into_inner()),
+        Err(_) => Err(SessionError::Timeout(operation)),
     }
 }
 
@@ -130,22 +130,21 @@ async fn register_and_run_session(
 ) -> Result<Infallible, SessionError> {
     let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?)
         .max_decoding_message_size(MESSAGE_MAX);
-    // A node that cannot describe itself is still a node.
+    // A node registers even if it cannot describe itself.
     let description =
         crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
     let mut authority = config.authority.subscribe();
-    let standing = authority.borrow_and_update().clone();
+    let current_authority = authority.borrow_and_update().clone();
     let request = SessionRequest {
-        description: description.clone().map(|machine| NodeDescription { level: LEVEL, ..machine }),
-        authority: Some(standing).filter(|standing| !standing.trusted.is_empty()),
+        description: description.clone().map(|host| NodeDescription { level: LEVEL, ..host }),
+        authority: Some(current_authority).filter(|current_authority| !current_authority.trusted.is_empty()),
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
         disk_trouble: check_readiness(config, worker.shared()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
-    let first =
-        config.surroundings.clock.timeout(config.timing.scaled_millis(RESPONSE_TIMEOUT_MS), session.message()).await;
+    let first = config.env.clock.timeout(config.timing.scaled_millis(RESPONSE_TIMEOUT_MS), session.message()).await;
     let first = first.map_err(|_| SessionError::Timeout("the registration"))??.ok_or(SessionError::Ended)?;
     let session_id = first.session_id.clone();
     tracing::info!(session.id = session_id, "registered with the leader");
@@ -156,22 +155,21 @@ async fn register_and_run_session(
     shared.reporter.mark_all_unacknowledged();
     let request = AssignmentsRequest { session_id: session_id.clone() };
     let mut assignments = call_with_timeout(config, "the request for assignments", client.assignments(request)).await?;
-    let meter =
-        UsageSampler::new(config.executor.clone(), worker.local_tasks().clone(), config.surroundings.clock.clone());
+    let meter = UsageSampler::new(config.executor.clone(), worker.local_tasks().clone(), config.env.clock.clone());
     let beating =
         send_heartbeats(config, client.clone(), session_id.clone(), meter, (&shared, worker.local_tasks().clone()));
-    let telling = report_usage(config, client.clone(), &session_id, worker.local_tasks().clone());
+    let usage_reporting = report_usage(config, client.clone(), &session_id, worker.local_tasks().clone());
     let reporting = report_statuses(config, client.clone(), session_id.clone(), &shared.reporter);
     let acknowledging = acknowledge_applied_assignments(config, client.clone(), &session_id, shared.carried.clone());
     let describing = wait_for_description_change(config, description);
     let (tunnels, output) = (watch::Sender::new(()), config.managers.channel(ConnectionKind::Output).await?);
     let publishing = publisher::serve_log_subscriptions(config, output, worker.local_tasks().clone(), tunnels.clone());
-    let moving = wait_for_better_manager(&*config.managers, &config.surroundings, &session_id, &tunnels);
-    tokio::pin!(beating, telling, reporting, acknowledging, describing, publishing, moving);
+    let moving = wait_for_better_manager(&*config.managers, &config.env, &session_id, &tunnels);
+    tokio::pin!(beating, usage_reporting, reporting, acknowledging, describing, publishing, moving);
     loop {
         tokio::select! {
             error = &mut beating => return Err(error),
-            never = &mut telling => match never {},
+            never = &mut usage_reporting => match never {},
             error = &mut reporting => return Err(error),
             error = &mut acknowledging => return Err(error),
             error = &mut describing => return Err(error),
@@ -189,14 +187,14 @@ async fn register_and_run_session(
     }
 }
 
-/// Cancel-safe: polling a stream takes nothing unless it returns it.
+/// Cancel-safe: polling a stream consumes a message only when it returns that message.
 async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
     stream.message().await?.ok_or(SessionError::Ended)
 }
 
 /// Why the node can start no task; empty if it can.
 fn check_readiness(config: &AgentConfig, shared: &Shared) -> String {
-    let now = config.surroundings.clock.instant();
+    let now = config.env.clock.instant();
     config.health.set_disk_error(shared.disk.check_health(now, config.timing));
     config.health.unready_reason(now)
 }
@@ -208,14 +206,14 @@ async fn send_heartbeats(
     mut meter: UsageSampler,
     (shared, local): (&Shared, LocalTasks),
 ) -> SessionError {
-    let clock = config.surroundings.clock.as_ref();
+    let clock = config.env.clock.as_ref();
     let mut measured = Vec::new();
     loop {
         let usage = crate::liveness::step("the tasks' resource usage", meter.sample_task_usage(&measured)).await;
-        let reading = config.surroundings.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
+        let reading = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = reading.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let disk_trouble = check_readiness(config, shared);
+        let disk_error = check_readiness(config, shared);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
         let request = HeartbeatRequest {
             session_id,
@@ -223,24 +221,28 @@ async fn send_heartbeats(
             network_report,
             usage,
             busy_quarters,
-            disk_trouble,
+            disk_trouble: disk_error,
             restart_pending,
-            health: Some(config.health.report(&config.surroundings)),
+            health: Some(config.health.report(&config.env)),
         };
         let sent = shared.lease.current_time();
         match call_with_timeout(config, "a heartbeat", client.heartbeat(request)).await {
-            Ok(answer) => {
-                measured = answer.measured_tasks;
+            Ok(response) => {
+                measured = response.measured_tasks;
                 let until_ns = shared.lease.renew(sent);
                 if local.has_single_instance_task() {
                     shared.disk.store_lease_expiry(until_ns);
                 }
-                let mut period = Duration::from_nanos(answer.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
+                let mut period = Duration::from_nanos(response.period_ns.unsigned_abs()).max(HEARTBEAT_MIN);
                 while !period.is_zero() {
                     let pause = period.min(shared.lease.renewal_interval());
-                    let has_news = clock.timeout(pause, config.executor.network_news()).await.is_ok();
-                    // A task that depends on it may have come meanwhile.
-                    period = if has_news || local.has_single_instance_task() { Duration::ZERO } else { period - pause };
+                    let network_changed = clock.timeout(pause, config.executor.network_news()).await.is_ok();
+                    // A `--single` task, which depends on the lease, may have been assigned meanwhile.
+                    period = if network_changed || local.has_single_instance_task() {
+                        Duration::ZERO
+                    } else {
+                        period - pause
+                    };
                 }
             }
             Err(error) => return error,
@@ -256,14 +258,14 @@ async fn report_usage(
     session_id: &str,
     local: LocalTasks,
 ) -> Infallible {
-    let is_looked_at = |told: &Option<SessionMessage>| told.as_ref().is_some_and(|told| told.is_looked_at);
-    let (mut session, clock) = (config.session.subscribe(), &config.surroundings.clock);
+    let is_watched = |message: &Option<SessionMessage>| message.as_ref().is_some_and(|message| message.is_looked_at);
+    let (mut session, clock) = (config.session.subscribe(), &config.env.clock);
     loop {
-        // The sender is in `config`.
-        let _ = session.wait_for(is_looked_at).await;
+        // Cannot fail: `config` holds the sender.
+        let _ = session.wait_for(is_watched).await;
         let mut meter = UsageSampler::new(config.executor.clone(), local.clone(), clock.clone());
         for pause in usage_sample_intervals() {
-            if !is_looked_at(&session.borrow()) {
+            if !is_watched(&session.borrow()) {
                 break;
             }
             let tasks: Vec<String> = local.all_assigned_tasks().iter().map(|task| task.id.to_string()).collect();
@@ -280,14 +282,15 @@ async fn report_usage(
 /// Notifies the leader that this agent is restarting, so that the node keeps its tasks during an upgrade.
 pub(super) async fn announce_restart(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
-    let told = async {
+    let announce = async {
         let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);
-        let disk_trouble = config.health.unready_reason(config.surroundings.clock.instant());
-        let farewell = HeartbeatRequest { session_id, returns: true, disk_trouble, ..HeartbeatRequest::default() };
-        client.heartbeat(farewell).await.map_err(SessionError::from)
+        let disk_error = config.health.unready_reason(config.env.clock.instant());
+        let last_heartbeat =
+            HeartbeatRequest { session_id, returns: true, disk_trouble: disk_error, ..HeartbeatRequest::default() };
+        client.heartbeat(last_heartbeat).await.map_err(SessionError::from)
     };
     // If the leader misses this, it marks the node down after the usual, shorter timeout.
-    let _ = config.surroundings.clock.timeout(config.timing.scaled_millis(LAST_HEARTBEAT_TIMEOUT_MS), told).await;
+    let _ = config.env.clock.timeout(config.timing.scaled_millis(LAST_HEARTBEAT_TIMEOUT_MS), announce).await;
 }
 
 async fn report_statuses(
@@ -296,7 +299,7 @@ async fn report_statuses(
     session_id: String,
     reporter: &Reporter,
 ) -> SessionError {
-    let clock = &config.surroundings.clock;
+    let clock = &config.env.clock;
     loop {
         let waiting = reporter.unacknowledged_statuses();
         if waiting.is_empty() {
@@ -325,14 +328,16 @@ async fn acknowledge_applied_assignments(
     session_id: &str,
     mut carried: watch::Receiver<DataPlaneStatus>,
 ) -> SessionError {
-    let mut told = None;
+    let mut acknowledged = None;
     loop {
         let applied = carried.borrow_and_update().applied.clone();
-        if let Some(set) = applied.filter(|set| set.session_id == session_id && told.as_ref() != Some(&set.name)) {
+        if let Some(set) =
+            applied.filter(|set| set.session_id == session_id && acknowledged.as_ref() != Some(&set.name))
+        {
             let request = AppliedRequest { session_id: session_id.to_owned(), set: set.name.clone() };
             match call_with_timeout(config, "an acknowledgement of assignments", client.applied(request)).await {
-                Ok(_) => told = Some(set.name),
-                // A leader of an earlier release does not ask for it.
+                Ok(_) => acknowledged = Some(set.name),
+                // A leader of an earlier release does not use acknowledgements.
                 Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
                 Err(error) => return error,
             }
@@ -354,12 +359,12 @@ fn to_status_update((id, report): &(TaskId, TaskReport)) -> TaskStatusUpdate {
 /// container are not disconnected.
 async fn wait_for_better_manager(
     managers: &dyn ManagerLink,
-    AgentEnv { clock, chance, .. }: &AgentEnv,
+    AgentEnv { clock, chance: rng, .. }: &AgentEnv,
     session_id: &str,
     tunnels: &watch::Sender<()>,
 ) -> SessionError {
     loop {
-        clock.sleep(REBALANCE_INTERVAL.mul_f64(chance.within(0.5..1.5))).await;
+        clock.sleep(REBALANCE_INTERVAL.mul_f64(rng.within(0.5..1.5))).await;
         if tunnels.receiver_count() == 0 && managers.has_better(session_id).await {
             return SessionError::Moves;
         }
@@ -368,7 +373,7 @@ async fn wait_for_better_manager(
 
 async fn wait_for_description_change(config: &AgentConfig, registered: Option<NodeDescription>) -> SessionError {
     loop {
-        config.surroundings.clock.sleep(DESCRIBE_INTERVAL).await;
+        config.env.clock.sleep(DESCRIBE_INTERVAL).await;
         match crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await {
             Ok(now) if Some(&now) != registered.as_ref() => return SessionError::Described,
             Ok(_) => {}
@@ -390,7 +395,7 @@ mod tests {
     use crate::agent::ConnectError;
     use crate::env::{ManualClock, SystemRng};
 
-    /// There is always another.
+    /// Always offers a better manager.
     struct Better;
 
     #[async_trait]
@@ -407,17 +412,17 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_is_shut_out_but_not_one_whose_manager_was_demoted() {
+    fn session_error_is_forbidden_for_removed_node_but_not_demoted_manager() {
         assert!(SessionError::from(Status::permission_denied("removed")).is_forbidden());
         let demoted = crate::error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
         assert!(!SessionError::from(demoted).is_forbidden());
     }
 
     #[test]
-    fn a_session_goes_over_to_another_manager_when_nobody_is_in_a_container() {
+    fn session_moves_to_better_manager_only_without_open_tunnels() {
         let (clock, tunnels) = (ManualClock::starting_at(0), watch::Sender::new(()));
-        let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
-        let mut moving = Box::pin(wait_for_better_manager(&Better, &surroundings, "session", &tunnels));
+        let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
+        let mut moving = Box::pin(wait_for_better_manager(&Better, &env, "session", &tunnels));
         assert!((&mut moving).now_or_never().is_none());
         let open = tunnels.subscribe();
         clock.advance(REBALANCE_INTERVAL * 2);

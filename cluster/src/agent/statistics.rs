@@ -17,15 +17,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn sample_service_usage_periodically(
     executor: Arc<dyn Executor>,
     local: LocalTasks,
-    AgentEnv { clock, measures, .. }: AgentEnv,
+    AgentEnv { clock, measures: metrics, .. }: AgentEnv,
 ) {
-    if !measures.has_container_metrics() {
+    if !metrics.has_container_metrics() {
         return;
     }
     let mut tally = UsageTotals::default();
     loop {
         let found = executor.usage(local.all_assigned_tasks()).await;
-        measures.set_service_usage(tally.add_sample(&found));
+        metrics.set_service_usage(tally.add_sample(&found));
         clock.sleep(SAMPLE_INTERVAL).await;
     }
 }
@@ -48,7 +48,7 @@ impl UsageTotals {
             let before = last.as_ref().map_or(*usage, |last| last.get(&task.id).copied().unwrap_or_default());
             let name = &task.service_annotations.name;
             let service = services.entry(name.clone()).or_insert_with(|| {
-                let used = self.services.get(name).map(|known| known.used).unwrap_or_default();
+                let used = self.services.get(name).map(|previous| previous.used).unwrap_or_default();
                 ServiceUsage { containers: 0, used: Usage { memory_bytes: 0, ..used } }
             });
             service.containers += 1;
@@ -72,15 +72,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_service_has_used_only_grows_while_its_containers_come_and_go() {
+    fn service_cpu_counter_is_monotonic_across_container_changes() {
         let mut tally = UsageTotals::default();
-        let mut look = |found: &[(Arc<Task>, Usage)]| {
+        let mut sample = |found: &[(Arc<Task>, Usage)]| {
             let usage = tally.add_sample(found).get("web").copied();
             usage.map(|usage| (usage.containers, usage.used.cpu_ns, usage.used.memory_bytes))
         };
-        assert_eq!(look(&[found("a", 100, 7)]), Some((1, 0, 7)), "it ran before this agent");
-        assert_eq!(look(&[found("a", 130, 5), found("b", 20, 2)]), Some((2, 50, 7)));
-        assert_eq!(look(&[found("b", 25, 2)]), Some((1, 55, 2)), "one is gone, and what it used is not");
-        assert_eq!(look(&[]), None);
+        assert_eq!(sample(&[found("a", 100, 7)]), Some((1, 0, 7)), "it ran before this agent");
+        assert_eq!(sample(&[found("a", 130, 5), found("b", 20, 2)]), Some((2, 50, 7)));
+        assert_eq!(sample(&[found("b", 25, 2)]), Some((1, 55, 2)), "one is gone, and what it used is not");
+        assert_eq!(sample(&[]), None);
     }
 }

@@ -90,7 +90,7 @@ pub(crate) fn decide_next_action(
         TaskState::Ready if desired < TaskState::Running => Action::Wait,
         TaskState::Ready if !network_ready => Action::WaitNetwork,
         TaskState::Ready => to(TaskState::Starting, "starting", String::new()),
-        // The container is made for the networks that are here.
+        // The container can be created only once its networks exist on this node.
         TaskState::Preparing if !network_ready => Action::WaitNetwork,
         TaskState::Preparing => Action::Prepare,
         TaskState::Accepted => to(TaskState::Preparing, "preparing", String::new()),
@@ -147,9 +147,9 @@ pub(crate) fn advanced_task_status(
 /// The status of a starting task, with its container once that runs: some clients wait only for that, not for the
 /// health check.
 pub(crate) fn status_with_started_container(task: &Task, observed: &ContainerObservation) -> Option<TaskStatus> {
-    let is_told = task.status.container.as_ref().is_some_and(|told| told.pid == observed.container.pid);
-    let is_news = task.state() == TaskState::Starting && observed.running && !is_told;
-    is_news.then(|| TaskStatus { container: Some(observed.container.clone()), ..task.status.clone() })
+    let is_reported = task.status.container.as_ref().is_some_and(|reported| reported.pid == observed.container.pid);
+    let needs_report = task.state() == TaskState::Starting && observed.running && !is_reported;
+    needs_report.then(|| TaskStatus { container: Some(observed.container.clone()), ..task.status.clone() })
 }
 
 #[cfg(test)]
@@ -196,40 +196,40 @@ mod tests {
     }
 
     #[test]
-    fn a_task_goes_its_way() {
+    fn task_state_machine_advances_through_lifecycle() {
         let nothing = ContainerObservation::default();
-        let made = ContainerObservation { exists: true, ..ContainerObservation::default() };
-        let up = ContainerObservation { running: true, started: true, ..made.clone() };
+        let created = ContainerObservation { exists: true, ..ContainerObservation::default() };
+        let up = ContainerObservation { running: true, started: true, ..created.clone() };
         check(TaskState::Assigned, RUNNING, &nothing, "Accepted");
         check(TaskState::Accepted, RUNNING, &nothing, "Preparing");
         check(TaskState::Preparing, RUNNING, &nothing, "Prepare");
-        check(TaskState::Ready, TaskState::Ready, &made, "Wait");
-        check(TaskState::Ready, RUNNING, &made, "Starting");
-        check(TaskState::Starting, RUNNING, &made, "Start");
+        check(TaskState::Ready, TaskState::Ready, &created, "Wait");
+        check(TaskState::Ready, RUNNING, &created, "Starting");
+        check(TaskState::Starting, RUNNING, &created, "Start");
         check(TaskState::Starting, RUNNING, &up, "Running");
         check(TaskState::Starting, RUNNING, &ContainerObservation { hooks_left: true, ..up.clone() }, "PostStart");
         check(RUNNING, RUNNING, &up, "Wait");
         check(RUNNING, TaskState::Shutdown, &up, "Stop { drain: true }");
-        check(RUNNING, TaskState::Shutdown, &made, "Shutdown");
+        check(RUNNING, TaskState::Shutdown, &created, "Shutdown");
         check(TaskState::Preparing, TaskState::Remove, &nothing, "Shutdown");
-        check(TaskState::Failed, RUNNING, &made, "Done");
+        check(TaskState::Failed, RUNNING, &created, "Done");
         check(TaskState::Orphaned, TaskState::Shutdown, &up, "Stop { drain: false }");
     }
 
     #[test]
-    fn it_ends_as_its_container_did() {
-        let mut gone = ContainerObservation { exists: true, started: true, ..ContainerObservation::default() };
-        check(RUNNING, RUNNING, &gone, "Complete");
-        gone.container.exit_code = 3;
-        check(RUNNING, RUNNING, &gone, "Failed task: non-zero exit (3)");
-        check(TaskState::Starting, RUNNING, &gone, "Failed task: non-zero exit (3)");
-        gone.error = Some("out of memory".into());
-        check(RUNNING, RUNNING, &gone, "Failed task: non-zero exit (3): out of memory");
+    fn task_completes_or_fails_according_to_container_exit() {
+        let mut exited = ContainerObservation { exists: true, started: true, ..ContainerObservation::default() };
+        check(RUNNING, RUNNING, &exited, "Complete");
+        exited.container.exit_code = 3;
+        check(RUNNING, RUNNING, &exited, "Failed task: non-zero exit (3)");
+        check(TaskState::Starting, RUNNING, &exited, "Failed task: non-zero exit (3)");
+        exited.error = Some("out of memory".into());
+        check(RUNNING, RUNNING, &exited, "Failed task: non-zero exit (3): out of memory");
         check(RUNNING, RUNNING, &ContainerObservation::default(), "Failed task: its container no longer exists");
     }
 
     #[test]
-    fn with_a_health_check_it_runs_once_healthy() {
+    fn task_with_health_check_is_running_only_once_healthy() {
         let mut up = ContainerObservation {
             exists: true,
             started: true,
@@ -246,12 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn it_is_made_and_started_only_on_a_node_that_carries_its_networks() {
-        let made = ContainerObservation { exists: true, ..ContainerObservation::default() };
+    fn task_waits_for_networks_before_prepare_and_start() {
+        let created = ContainerObservation { exists: true, ..ContainerObservation::default() };
         let nothing = ContainerObservation::default();
         assert_eq!(decide_next_action(&task(TaskState::Preparing, RUNNING), &nothing, false, 1), Action::WaitNetwork);
-        assert_eq!(decide_next_action(&task(TaskState::Ready, RUNNING), &made, false, 1), Action::WaitNetwork);
-        assert_eq!(decide_next_action(&task(TaskState::Starting, RUNNING), &made, false, 1), Action::WaitNetwork);
+        assert_eq!(decide_next_action(&task(TaskState::Ready, RUNNING), &created, false, 1), Action::WaitNetwork);
+        assert_eq!(decide_next_action(&task(TaskState::Starting, RUNNING), &created, false, 1), Action::WaitNetwork);
     }
 
     const STATES: [TaskState; 11] = [
@@ -270,7 +270,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_state_never_goes_back(state in 0..11_usize, desired in 0..4_usize, bits in 0..32_u8, code in 0..2_i32) {
+        fn task_state_only_advances(state in 0..11_usize, desired in 0..4_usize, bits in 0..32_u8, code in 0..2_i32) {
             let desired = [TaskState::Ready, RUNNING, TaskState::Shutdown, TaskState::Remove][desired];
             let observed = ContainerObservation {
                 exists: bits & 1 != 0,

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// An unhealthy task is stopped after this timeout even if no manager acknowledges that it is draining.
 const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A shim that does not answer must not keep its task from being stopped.
+/// An unresponsive shim must not prevent its task from being stopped.
 const LEASE_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prevents a busy loop if the executor signals a change that cannot be observed.
@@ -55,7 +55,7 @@ pub(super) enum DesiredTask {
     Removed,
 }
 
-/// What all tasks of a node share.
+/// The state shared by all tasks of a node.
 pub(super) struct Shared {
     /// The worker's persistent state.
     pub disk: WorkerStateDir,
@@ -66,23 +66,23 @@ pub(super) struct Shared {
     /// Networks that are ready.
     pub carried: watch::Receiver<DataPlaneStatus>,
     /// The secrets and configs received by this node.
-    pub blobs: watch::Receiver<SecretCache>,
+    pub secrets: watch::Receiver<SecretCache>,
     /// Tracks when a task stops receiving new connections.
     pub drains: TaskDrainer,
-    /// Time.
+    /// The time source.
     pub clock: Arc<dyn Clock>,
 }
 
 /// The manager of one task.
 pub(super) struct TaskManager {
     task: Task,
-    wanted: watch::Receiver<DesiredTask>,
+    desired: watch::Receiver<DesiredTask>,
     controller: Arc<dyn Controller>,
     shared: Arc<Shared>,
     /// The secrets and configs received by this node.
-    blobs: watch::Receiver<SecretCache>,
+    secrets: watch::Receiver<SecretCache>,
     /// The secret and config versions in the running container; `None` if unknown.
-    given: Option<Vec<u64>>,
+    mounted_versions: Option<Vec<u64>>,
     retry: Duration,
     retry_limit: RetryLimit,
     /// This agent started the task's container.
@@ -106,18 +106,18 @@ impl TaskManager {
     /// Creates the manager for `task`, whose status is the one this node reached earlier or the one the managers know.
     pub(super) fn new(
         task: Task,
-        wanted: watch::Receiver<DesiredTask>,
+        desired: watch::Receiver<DesiredTask>,
         controller: Arc<dyn Controller>,
         shared: Arc<Shared>,
     ) -> Self {
-        let (blobs, renewals) = (shared.blobs.clone(), shared.lease.subscribe_to_renewals());
+        let (secrets, renewals) = (shared.secrets.clone(), shared.lease.subscribe_to_renewals());
         Self {
             task,
-            wanted,
+            desired,
             controller,
             shared,
-            blobs,
-            given: None,
+            secrets,
+            mounted_versions: None,
             retry: RETRY_MIN,
             retry_limit: RetryLimit::default(),
             was_started: false,
@@ -134,8 +134,8 @@ impl TaskManager {
     pub(super) async fn run_until_task_removed(mut self) {
         self.queue_report();
         loop {
-            let wanted = self.wanted.borrow_and_update().clone();
-            match wanted {
+            let desired = self.desired.borrow_and_update().clone();
+            match desired {
                 DesiredTask::Removed => return self.remove_container_and_state().await,
                 DesiredTask::Assigned(task) => self.apply_assignment(&task),
             }
@@ -146,17 +146,17 @@ impl TaskManager {
     }
 
     /// Takes everything but the status from the assignment; of the two statuses, the later state wins.
-    fn apply_assignment(&mut self, wanted: &Task) {
-        let own = self.task.to_report();
-        let differs = self.task.spec != wanted.spec || self.task.endpoint != wanted.endpoint;
-        let changed = differs || self.task.desired_state != wanted.desired_state;
+    fn apply_assignment(&mut self, assigned: &Task) {
+        let local_report = self.task.to_report();
+        let differs = self.task.spec != assigned.spec || self.task.endpoint != assigned.endpoint;
+        let changed = differs || self.task.desired_state != assigned.desired_state;
         self.adjusted &= !differs;
-        if !wanted.spec.single || self.task.single_since != wanted.single_since {
+        if !assigned.spec.single || self.task.single_since != assigned.single_since {
             self.leased = None;
         }
-        self.task = wanted.clone();
-        if own.status.state >= self.task.state() {
-            self.task.set_status(own);
+        self.task = assigned.clone();
+        if local_report.status.state >= self.task.state() {
+            self.task.set_status(local_report);
         }
         if changed {
             self.shared.disk.store_task(&self.task);
@@ -173,9 +173,9 @@ impl TaskManager {
         networks.filter(|id| !PREDEFINED_NETWORKS.contains(id)).all(|id| carried.networks.contains(id))
     }
 
-    /// One step; false when the agent ends.
+    /// Runs one step. Returns false when the agent shuts down.
     async fn run_step(&mut self) -> bool {
-        // Before it was prepared there is nothing to see.
+        // There is no container to observe before the task is prepared.
         let observed = if self.state() < TaskState::Preparing && self.task.is_desired_to_run() {
             Ok(ContainerObservation::default())
         } else {
@@ -199,11 +199,12 @@ impl TaskManager {
         }
         let is_alone = self.task.desired_state == TaskState::Running
             && (self.is_let_go || self.remaining_lease_time() == Some(Duration::ZERO));
-        let wanted = match is_alone {
+        let effective_task = match is_alone {
             true => Cow::Owned(Task { desired_state: TaskState::Shutdown, ..self.task.clone() }),
             false => Cow::Borrowed(&self.task),
         };
-        let action = decide_next_action(&wanted, &observed, self.are_task_networks_ready(), self.shared.clock.now_ns());
+        let action =
+            decide_next_action(&effective_task, &observed, self.are_task_networks_ready(), self.shared.clock.now_ns());
         match action {
             Action::Advance(mut status) => {
                 let reason = if is_alone {
@@ -231,7 +232,7 @@ impl TaskManager {
                 Err(error) => {
                     // Forget the versions, so that the next ones are delivered whichever they are, which clears this
                     // error.
-                    self.given = None;
+                    self.mounted_versions = None;
                     self.forward_lease_to_shim().await;
                     self.report_error_and_back_off(
                         TaskReason::FilesNotUpdated.into(),
@@ -267,12 +268,13 @@ impl TaskManager {
     /// Forwards the remaining lease time to the container's shim: if this agent dies, nothing else would stop it.
     async fn forward_lease_to_shim(&mut self) {
         let renewals = *self.renewals.borrow_and_update();
-        if self.remaining_lease_time().is_none_or(|left| left.is_zero()) || self.leased == Some(renewals) {
+        if self.remaining_lease_time().is_none_or(|remaining| remaining.is_zero()) || self.leased == Some(renewals) {
             return;
         }
-        let telling = self.controller.lease(self.shared.lease.time_until_shim_deadline());
-        let told = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
-        match told.unwrap_or_else(|_| Err(ExecutorError::Temporary("the container's shim does not answer".to_owned())))
+        let update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
+        let result = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, update).await;
+        match result
+            .unwrap_or_else(|_| Err(ExecutorError::Temporary("the container's shim does not answer".to_owned())))
         {
             Ok(()) => {
                 self.leased = Some(renewals);
@@ -297,9 +299,9 @@ impl TaskManager {
         let renewing = async {
             while self.task.spec.single && !self.is_let_go && renewals.changed().await.is_ok() {
                 if !self.shared.lease.time_until_expiry().is_zero() {
-                    let telling = self.controller.lease(self.shared.lease.time_until_shim_deadline());
+                    let update = self.controller.lease(self.shared.lease.time_until_shim_deadline());
                     // A shim that misses the renewal stops its container earlier, which is safe.
-                    let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, telling).await;
+                    let _ = self.shared.clock.timeout(LEASE_UPDATE_TIMEOUT, update).await;
                 }
             }
             std::future::pending::<std::convert::Infallible>().await
@@ -331,14 +333,16 @@ impl TaskManager {
     /// Advances the task to a later state, with the observed container details.
     fn advance_task_state(
         &mut self,
-        seen: &ContainerObservation,
+        observed: &ContainerObservation,
         state: TaskState,
         message: &str,
         error: Option<(TaskCause, String)>,
     ) {
         let (cause, err) = error.unzip();
         let err = err.unwrap_or_default();
-        if let Some(status) = advanced_task_status(&self.task, seen, state, message, err, self.shared.clock.now_ns()) {
+        if let Some(status) =
+            advanced_task_status(&self.task, observed, state, message, err, self.shared.clock.now_ns())
+        {
             self.set_status(status, cause);
         }
     }
@@ -351,7 +355,7 @@ impl TaskManager {
         }
         self.retry = RETRY_MIN;
         self.task.set_status(TaskReport { status, cause });
-        // The states before are cheap to go through again, and its container shows whether it was started.
+        // Earlier states are not persisted: they are cheap to repeat, and the container shows whether it was started.
         if state > TaskState::Starting {
             self.shared.disk.store_task(&self.task);
         }
@@ -360,7 +364,7 @@ impl TaskManager {
 
     /// A pull can be slow, so it is cancelled if the task should no longer run.
     async fn prepare_image_and_container(&mut self, observed: &ContainerObservation) -> bool {
-        let found = self.blobs.borrow_and_update().registry_credentials_for(&self.task.spec.container);
+        let found = self.secrets.borrow_and_update().registry_credentials_for(&self.task.spec.container);
         let registry_auth = match found {
             Ok(found) => found,
             Err(missing) => return self.wait_for_secrets(&missing).await,
@@ -369,11 +373,11 @@ impl TaskManager {
         let span = tracing::info_span!(target: TRACED, "prepare", error = Empty);
         let outcome = tokio::select! {
             outcome = traced(span, crate::liveness::waiting("its image and container", controller.prepare(&registry_auth))) => outcome,
-            unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
+            unwanted = wait_for_stop_request(&mut self.desired) => return unwanted,
         };
         if outcome.is_ok() {
-            let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-            self.advance_task_state(&seen, TaskState::Ready, "prepared", None);
+            let latest = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
+            self.advance_task_state(&latest, TaskState::Ready, "prepared", None);
             return true;
         }
         self.handle_executor_result(outcome, observed).await
@@ -381,16 +385,18 @@ impl TaskManager {
 
     /// Passes the container its secrets and configs, which this node holds only in memory.
     async fn start_container(&mut self, observed: &ContainerObservation) -> bool {
-        let found = self.blobs.borrow_and_update().mounted_by_container(&self.task.spec.container);
-        let blobs = match found {
+        let found = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container);
+        let mounted_secrets = match found {
             Ok(found) => found,
             Err(missing) => return self.wait_for_secrets(&missing).await,
         };
         let lease = self.remaining_lease_time().map(|_| self.shared.lease.time_until_shim_deadline());
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
-        let outcome =
-            traced(span, crate::liveness::waiting("its container to start", self.controller.start(&blobs, lease)))
-                .await;
+        let outcome = traced(
+            span,
+            crate::liveness::waiting("its container to start", self.controller.start(&mounted_secrets, lease)),
+        )
+        .await;
         if std::mem::replace(&mut self.was_started, true) {
             self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
         }
@@ -402,16 +408,16 @@ impl TaskManager {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "post_start", error = Empty);
         let mut hooks = pin!(traced(span, controller.post_start()));
-        let (mut patience, mut is_held_up) = (self.shared.clock.sleep(POLL_INTERVAL), false);
+        let (mut report_timer, mut is_held_up) = (self.shared.clock.sleep(POLL_INTERVAL), false);
         let outcome = loop {
-            let has_lease = self.remaining_lease_time().is_some_and(|left| !left.is_zero());
+            let has_lease = self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
             tokio::select! {
                 outcome = &mut hooks => break outcome,
-                () = &mut patience, if !is_held_up => {
+                () = &mut report_timer, if !is_held_up => {
                     is_held_up = true;
                     self.report_error(TaskReason::HookRunning.into(), HOOKS_PENDING_MESSAGE.to_owned());
                 }
-                unwanted = wait_for_stop_request(&mut self.wanted) => return unwanted,
+                unwanted = wait_for_stop_request(&mut self.desired) => return unwanted,
                 () = self.shared.lease.wait_until_expired(), if has_lease => return true,
                 renewed = self.renewals.changed(), if has_lease => match renewed {
                     Ok(()) => self.forward_lease_to_shim().await,
@@ -429,7 +435,7 @@ impl TaskManager {
                     .await
             }
             // If the container has exited by itself, its exit status is reported instead.
-            Err(_) if self.controller.observe().await.is_ok_and(|seen| !seen.running) => true,
+            Err(_) if self.controller.observe().await.is_ok_and(|latest| !latest.running) => true,
             Err(error) => {
                 self.stop_container_and_fail_task(observed, "starting", TaskReason::HookFailed, error.to_string()).await
             }
@@ -440,8 +446,8 @@ impl TaskManager {
     async fn wait_for_secrets(&mut self, missing: &MissingBlob) -> bool {
         self.report_error(TaskReason::SecretPending.into(), missing.to_string());
         tokio::select! {
-            changed = self.wanted.changed() => changed.is_ok(),
-            changed = self.blobs.changed() => changed.is_ok(),
+            changed = self.desired.changed() => changed.is_ok(),
+            changed = self.secrets.changed() => changed.is_ok(),
         }
     }
 
@@ -456,13 +462,13 @@ impl TaskManager {
             return Ok(());
         }
         // A missing secret or config wakes the task when it arrives.
-        let Ok(blobs) = self.blobs.borrow_and_update().mounted_by_container(&self.task.spec.container) else {
+        let Ok(mounted) = self.secrets.borrow_and_update().mounted_by_container(&self.task.spec.container) else {
             return Ok(());
         };
-        let numbers: Vec<u64> = blobs.iter().map(|blob| blob.number).collect();
-        if self.given.as_ref() != Some(&numbers) {
-            self.controller.refresh(&blobs).await?;
-            self.given = Some(numbers);
+        let numbers: Vec<u64> = mounted.iter().map(|secret| secret.number).collect();
+        if self.mounted_versions.as_ref() != Some(&numbers) {
+            self.controller.refresh(&mounted).await?;
+            self.mounted_versions = Some(numbers);
             if self.task.error_reason() != Some(TaskReason::SettingsNotUpdated) {
                 self.clear_error();
             }
@@ -503,20 +509,25 @@ impl TaskManager {
     }
 
     /// Reports the error and waits with exponential backoff.
-    async fn report_error_and_back_off(&mut self, cause: TaskCause, what: &str, error: &(impl Display + Sync)) -> bool {
-        tracing::warn!(%error, what, "task");
+    async fn report_error_and_back_off(
+        &mut self,
+        cause: TaskCause,
+        operation: &str,
+        error: &(impl Display + Sync),
+    ) -> bool {
+        tracing::warn!(%error, what = operation, "task");
         if self.state() < TaskState::Running {
             self.shared.disk.request_free_space_probe();
         }
         self.report_error(cause, error.to_string());
         let pause = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
-        let lease_left = self.remaining_lease_time().filter(|left| !left.is_zero());
+        let lease_left = self.remaining_lease_time().filter(|remaining| !remaining.is_zero());
         let has_files = self.state() == TaskState::Running && self.mounts_secrets_or_configs();
         tokio::select! {
-            () = self.shared.clock.sleep(lease_left.map_or(pause, |left| left.min(pause))) => true,
-            changed = self.blobs.changed(), if has_files => changed.is_ok(),
-            changed = self.wanted.changed() => changed.is_ok(),
+            () = self.shared.clock.sleep(lease_left.map_or(pause, |remaining| remaining.min(pause))) => true,
+            changed = self.secrets.changed(), if has_files => changed.is_ok(),
+            changed = self.desired.changed() => changed.is_ok(),
         }
     }
 
@@ -610,8 +621,8 @@ impl TaskManager {
                 )
                 .await;
         }
-        let seen = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
-        self.advance_task_state(&seen, TaskState::Failed, message, Some((reason.into(), err)));
+        let latest = self.controller.observe().await.unwrap_or_else(|_| observed.clone());
+        self.advance_task_state(&latest, TaskState::Failed, message, Some((reason.into(), err)));
         true
     }
 
@@ -624,8 +635,8 @@ impl TaskManager {
         self.task.status.draining = true;
         self.shared.disk.store_task(&self.task);
         self.queue_report();
-        let told = self.shared.reporter.wait_until_acknowledged(&self.task.id);
-        if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, told).await.is_err() {
+        let acknowledged = self.shared.reporter.wait_until_acknowledged(&self.task.id);
+        if self.shared.clock.timeout(DRAIN_REPORT_TIMEOUT, acknowledged).await.is_err() {
             tracing::debug!("stopping the task before a manager has acknowledged that it drains");
         }
         self.shared.drains.wait_until_unrouted(&self.task.id).await;
@@ -655,12 +666,12 @@ impl TaskManager {
         }
         let controller = self.controller.clone();
         let has_files = for_container && self.mounts_secrets_or_configs();
-        let has_lease = for_container && self.remaining_lease_time().is_some_and(|left| !left.is_zero());
+        let has_lease = for_container && self.remaining_lease_time().is_some_and(|remaining| !remaining.is_zero());
         tokio::select! {
             () = self.shared.lease.wait_until_expired(), if has_lease => true,
             renewed = self.renewals.changed(), if has_lease => renewed.is_ok(),
-            changed = self.wanted.changed() => changed.is_ok(),
-            changed = self.blobs.changed(), if has_files => changed.is_ok(),
+            changed = self.desired.changed() => changed.is_ok(),
+            changed = self.secrets.changed(), if has_files => changed.is_ok(),
             Ok(()) = carried.changed(), if for_container && self.adjusted_early => true,
             () = controller.changed(), if for_container => {
                 self.shared.clock.sleep(BUSY_LOOP_DELAY).await;
@@ -671,17 +682,17 @@ impl TaskManager {
     }
 
     async fn wait_for_task_networks(&mut self, observed: &ContainerObservation) -> bool {
-        let mut carried = self.shared.carried.clone();
-        carried.mark_unchanged();
+        let mut data_plane = self.shared.carried.clone();
+        data_plane.mark_unchanged();
         if self.are_task_networks_ready() {
             return true;
         }
-        let trouble = {
-            let carried = carried.borrow();
-            let own = self.task.networks.iter().find_map(|n| carried.missing.get(n.network_id.as_str()));
-            own.or(carried.trouble.as_ref()).cloned()
+        let failure = {
+            let data_plane = data_plane.borrow();
+            let network_error = self.task.networks.iter().find_map(|n| data_plane.missing.get(n.network_id.as_str()));
+            network_error.or(data_plane.error.as_ref()).cloned()
         };
-        if let Some(reason) = trouble {
+        if let Some(reason) = failure {
             if !self.may_retry_start() {
                 self.fail_start(observed, TaskReason::NetworkUnavailable.into(), reason);
                 return true;
@@ -690,8 +701,8 @@ impl TaskManager {
         }
         tokio::select! {
             () = self.shared.clock.sleep(POLL_INTERVAL) => true,
-            changed = self.wanted.changed() => changed.is_ok(),
-            changed = carried.changed() => changed.is_ok(),
+            changed = self.desired.changed() => changed.is_ok(),
+            changed = data_plane.changed() => changed.is_ok(),
         }
     }
 
@@ -718,12 +729,12 @@ impl TaskManager {
 }
 
 /// Returns when the task is to stop (true), or the agent ends (false).
-async fn wait_for_stop_request(wanted: &mut watch::Receiver<DesiredTask>) -> bool {
-    let unwanted = |wanted: &DesiredTask| match wanted {
+async fn wait_for_stop_request(desired: &mut watch::Receiver<DesiredTask>) -> bool {
+    let should_stop = |desired: &DesiredTask| match desired {
         DesiredTask::Removed => true,
         DesiredTask::Assigned(task) => !task.is_desired_to_run(),
     };
-    wanted.wait_for(unwanted).await.is_ok()
+    desired.wait_for(should_stop).await.is_ok()
 }
 
 #[cfg(test)]

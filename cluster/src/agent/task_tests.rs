@@ -8,14 +8,14 @@ use crate::env::ManualClock;
 use crate::executor::{OpenedTunnel, TunnelOpenError};
 use crate::model::{AssignedBlob, LogLine, LogOptions, NetworkAttachment, PortConfig, TaskSpec, TunnelEnd};
 
-/// A container that runs until it is told to stop, ends well, and takes its time for it.
+/// A fake container that runs until it is stopped, then exits slowly and successfully.
 struct Slow {
     running: watch::Sender<bool>,
     may_end: watch::Sender<bool>,
     leases: std::sync::Mutex<Vec<Duration>>,
     is_open: watch::Sender<bool>,
     clients: watch::Sender<usize>,
-    /// Why its hook fails; one that has no reason hangs.
+    /// The hook's error; with `None` the hook hangs.
     hook: watch::Sender<Option<&'static str>>,
     exists: watch::Sender<bool>,
     started: watch::Sender<bool>,
@@ -33,15 +33,15 @@ impl Slow {
     }
 }
 
-/// What the tasks of a node share that has so much of its lease, and a task that may run only once.
-fn alone(hands: &ManualClock, state: &std::path::Path, until_ns: i64) -> (Arc<Shared>, Task) {
-    let clock: Arc<dyn Clock> = Arc::new(hands.clone());
+/// The shared state of a node whose lease lasts until `until_ns`, and a single-instance task.
+fn alone(manual_clock: &ManualClock, state: &std::path::Path, until_ns: i64) -> (Arc<Shared>, Task) {
+    let clock: Arc<dyn Clock> = Arc::new(manual_clock.clone());
     let shared = Arc::new(Shared {
         disk: WorkerStateDir::open(state, state).unwrap(),
         lease: Lease::resume_from_expiry(clock.clone(), Duration::from_secs(16), Some(until_ns)),
         reporter: Reporter::default(),
         carried: watch::channel(DataPlaneStatus::default()).1,
-        blobs: watch::channel(SecretCache::default()).1,
+        secrets: watch::channel(SecretCache::default()).1,
         drains: TaskDrainer::new(None, Duration::ZERO, Duration::from_secs(2), clock.clone()),
         clock,
     });
@@ -79,8 +79,8 @@ impl Controller for Slow {
         }
     }
 
-    async fn lease(&self, left: Duration) -> Result<(), ExecutorError> {
-        self.leases.lock().unwrap().push(left);
+    async fn lease(&self, remaining: Duration) -> Result<(), ExecutorError> {
+        self.leases.lock().unwrap().push(remaining);
         Ok(())
     }
 
@@ -128,13 +128,13 @@ impl Controller for Slow {
 }
 
 #[tokio::test]
-async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
+async fn task_stopped_on_lease_expiry_is_not_reported_as_exiting_by_itself() {
     let state = tempfile::tempdir().unwrap();
-    let hands = ManualClock::starting_at(1_000_000_000_000);
-    let (shared, task) = alone(&hands, state.path(), 0);
+    let clock = ManualClock::starting_at(1_000_000_000_000);
+    let (shared, task) = alone(&clock, state.path(), 0);
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
+    let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, desired, controller.clone(), shared.clone());
 
     let mut stopping = Box::pin(manager.run_step());
     assert_eq!((&mut stopping).now_or_never(), None);
@@ -143,7 +143,7 @@ async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
     assert!(controller.leases.lock().unwrap().is_empty(), "it gets no more time");
     controller.may_end.send_replace(true);
     assert_eq!((&mut stopping).now_or_never(), None, "it takes breath");
-    hands.advance(BUSY_LOOP_DELAY);
+    clock.advance(BUSY_LOOP_DELAY);
     assert!(stopping.await);
     assert!(manager.run_step().await);
     assert_eq!((manager.state(), manager.task.status.err.as_str()), (TaskState::Shutdown, LEASE_EXPIRED_MESSAGE));
@@ -152,32 +152,32 @@ async fn what_is_stopped_for_want_of_a_leader_has_not_ended_by_itself() {
 }
 
 #[tokio::test]
-async fn who_came_by_a_port_of_the_machine_may_end_what_he_has_begun() {
+async fn host_port_connections_drain_before_task_stops() {
     let state = tempfile::tempdir().unwrap();
-    let hands = ManualClock::starting_at(1_000_000_000_000);
-    let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
+    let clock = ManualClock::starting_at(1_000_000_000_000);
+    let (shared, mut task) = alone(&clock, state.path(), i64::MAX);
     (task.spec.single, task.desired_state) = (false, TaskState::Shutdown);
     task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
     let controller = Slow::new();
     controller.clients.send_replace(1);
     controller.may_end.send_replace(true);
-    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
+    let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, desired, controller.clone(), shared);
 
     let mut stopping = Box::pin(manager.run_step());
     assert_eq!((&mut stopping).now_or_never(), None);
     assert_eq!((*controller.is_open.borrow(), *controller.running.borrow()), (false, true));
     controller.clients.send_replace(0);
-    hands.advance(Duration::from_secs(1));
+    clock.advance(Duration::from_secs(1));
     assert_eq!((&mut stopping).now_or_never(), None, "it takes breath");
     assert!(!*controller.running.borrow());
 }
 
 #[tokio::test]
-async fn a_hook_that_fails_ends_its_task_and_one_that_hangs_keeps_none() {
+async fn failed_post_start_hook_fails_task_and_hung_hook_does_not_block_stop() {
     let state = tempfile::tempdir().unwrap();
-    let hands = ManualClock::starting_at(1_000_000_000_000);
-    let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
+    let clock = ManualClock::starting_at(1_000_000_000_000);
+    let (shared, mut task) = alone(&clock, state.path(), i64::MAX);
     (task.spec.single, task.status.state) = (false, TaskState::Starting);
     let managers = watch::Sender::new(DesiredTask::Assigned(Arc::new(task.clone())));
     let controller = Slow::new();
@@ -188,10 +188,10 @@ async fn a_hook_that_fails_ends_its_task_and_one_that_hangs_keeps_none() {
     let mut hanging = manager();
     let mut waiting = Box::pin(hanging.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    let said = || shared.reporter.unacknowledged_statuses()[0].1.status.err.clone();
-    assert_eq!(said(), "");
-    hands.advance(POLL_INTERVAL);
-    assert_eq!(((&mut waiting).now_or_never(), said()), (None, HOOKS_PENDING_MESSAGE.to_owned()));
+    let reported_error = || shared.reporter.unacknowledged_statuses()[0].1.status.err.clone();
+    assert_eq!(reported_error(), "");
+    clock.advance(POLL_INTERVAL);
+    assert_eq!(((&mut waiting).now_or_never(), reported_error()), (None, HOOKS_PENDING_MESSAGE.to_owned()));
     managers.send_replace(DesiredTask::Removed);
     assert!(waiting.await);
 
@@ -203,32 +203,32 @@ async fn a_hook_that_fails_ends_its_task_and_one_that_hangs_keeps_none() {
 }
 
 #[tokio::test]
-async fn a_container_is_told_how_long_it_may_run_without_its_agent() {
+async fn task_manager_forwards_lease_deadline_to_shim() {
     let state = tempfile::tempdir().unwrap();
-    let hands = ManualClock::starting_at(1_000_000_000_000);
-    let (shared, task) = alone(&hands, state.path(), i64::MAX);
+    let clock = ManualClock::starting_at(1_000_000_000_000);
+    let (shared, task) = alone(&clock, state.path(), i64::MAX);
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
-    let told = || controller.leases.lock().unwrap().iter().map(Duration::as_secs).collect::<Vec<_>>();
-    // A little longer than the agent would let it run.
-    assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18]));
-    assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18]), "there is nothing new");
+    let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, desired, controller.clone(), shared.clone());
+    let sent_leases = || controller.leases.lock().unwrap().iter().map(Duration::as_secs).collect::<Vec<_>>();
+    // The shim's deadline is slightly later than the agent's.
+    assert_eq!((manager.run_step().now_or_never(), sent_leases()), (None, vec![18]));
+    assert_eq!((manager.run_step().now_or_never(), sent_leases()), (None, vec![18]), "there is nothing new");
     let mut waiting = Box::pin(manager.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
     let sent = shared.lease.current_time();
-    hands.advance(Duration::from_secs(1));
+    clock.advance(Duration::from_secs(1));
     shared.lease.renew(sent);
     assert!(waiting.await, "it looks again at once");
-    assert_eq!((manager.run_step().now_or_never(), told()), (None, vec![18, 17]));
+    assert_eq!((manager.run_step().now_or_never(), sent_leases()), (None, vec![18, 17]));
 }
 
 #[tokio::test]
-async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
+async fn never_started_container_is_removed_when_task_ends() {
     let directory = tempfile::tempdir().unwrap();
     let (shared, mut task) = alone(&ManualClock::starting_at(1_000_000_000_000), directory.path(), i64::MAX);
     task.spec.single = false;
-    for (state, desired, started, stays) in [
+    for (state, desired, started, should_exist) in [
         (TaskState::Ready, TaskState::Ready, false, true),
         (TaskState::Shutdown, TaskState::Shutdown, true, true),
         (TaskState::Failed, TaskState::Shutdown, false, true),
@@ -238,10 +238,10 @@ async fn a_container_that_was_never_started_goes_when_its_task_is_over() {
         let controller = Slow::new();
         controller.running.send_replace(false);
         controller.started.send_replace(started);
-        let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-        let mut manager = TaskManager::new(task.clone(), wanted, controller.clone(), shared.clone());
+        let (_managers, desired_rx) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+        let mut manager = TaskManager::new(task.clone(), desired_rx, controller.clone(), shared.clone());
         assert_eq!(manager.run_step().now_or_never(), None);
-        assert_eq!(*controller.exists.borrow(), stays, "{state:?}, started: {started}");
+        assert_eq!(*controller.exists.borrow(), should_exist, "{state:?}, started: {started}");
     }
 }
 
@@ -271,21 +271,21 @@ async fn a_task_whose_network_never_comes_is_rejected_after_five_minutes() {
 }
 
 #[tokio::test]
-async fn a_new_agent_adjusts_a_container_once_more_when_it_knows_the_networks() {
+async fn restarted_agent_readjusts_container_once_networks_are_known() {
     let state = tempfile::tempdir().unwrap();
-    let hands = ManualClock::starting_at(1_000_000_000_000);
-    let (mut shared, mut task) = alone(&hands, state.path(), i64::MAX);
-    let carried = watch::Sender::new(DataPlaneStatus::default());
-    Arc::get_mut(&mut shared).unwrap().carried = carried.subscribe();
+    let clock = ManualClock::starting_at(1_000_000_000_000);
+    let (mut shared, mut task) = alone(&clock, state.path(), i64::MAX);
+    let data_plane = watch::Sender::new(DataPlaneStatus::default());
+    Arc::get_mut(&mut shared).unwrap().carried = data_plane.subscribe();
     task.spec.single = false;
     task.networks = vec![NetworkAttachment { network_id: "mesh".into(), ..NetworkAttachment::default() }];
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
+    let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, desired, controller.clone(), shared);
 
     let mut waiting = Box::pin(manager.run_step());
     assert_eq!((&mut waiting).now_or_never(), None);
-    carried.send_replace(DataPlaneStatus { networks: ["mesh".into()].into(), ..DataPlaneStatus::default() });
+    data_plane.send_replace(DataPlaneStatus { networks: ["mesh".into()].into(), ..DataPlaneStatus::default() });
     assert_eq!(waiting.now_or_never(), Some(true));
     let steps: Vec<_> = (0..3).map(|_| manager.run_step().now_or_never()).collect();
     assert_eq!(steps, [Some(true), None, None]);
@@ -293,43 +293,43 @@ async fn a_new_agent_adjusts_a_container_once_more_when_it_knows_the_networks() 
 }
 
 #[tokio::test]
-async fn a_client_that_stays_holds_a_task_as_long_as_its_service_says() {
+async fn open_connection_delays_task_stop_until_stop_drain_expires() {
     for (stop_drain_ns, seconds) in [(None, 5), (Some(8_000_000_000), 8)] {
         let state = tempfile::tempdir().unwrap();
-        let hands = ManualClock::starting_at(1_000_000_000_000);
-        let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
+        let clock = ManualClock::starting_at(1_000_000_000_000);
+        let (shared, mut task) = alone(&clock, state.path(), i64::MAX);
         (task.spec.single, task.spec.stop_drain_ns, task.desired_state) = (false, stop_drain_ns, TaskState::Shutdown);
         task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
         let controller = Slow::new();
         controller.clients.send_replace(1);
         controller.may_end.send_replace(true);
-        let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-        let mut manager = TaskManager::new(task, wanted, controller.clone(), shared);
+        let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+        let mut manager = TaskManager::new(task, desired, controller.clone(), shared);
 
         let mut stopping = Box::pin(manager.run_step());
         for second in 0..=seconds {
             assert_eq!((&mut stopping).now_or_never(), None);
             assert_eq!(*controller.running.borrow(), second < seconds, "after {second} of {seconds} s");
-            hands.advance(Duration::from_secs(1));
+            clock.advance(Duration::from_secs(1));
         }
     }
 }
 
 #[tokio::test]
-async fn a_container_keeps_its_lease_while_its_clients_and_hooks_end() {
+async fn container_lease_is_renewed_during_drain_and_stop_hooks() {
     let state = tempfile::tempdir().unwrap();
-    let hands = ManualClock::starting_at(1_000_000_000_000);
-    let (shared, mut task) = alone(&hands, state.path(), i64::MAX);
+    let clock = ManualClock::starting_at(1_000_000_000_000);
+    let (shared, mut task) = alone(&clock, state.path(), i64::MAX);
     task.desired_state = TaskState::Shutdown;
     task.endpoint.ports = vec![PortConfig { publish_mode: PublishMode::Host, ..PortConfig::default() }];
     let controller = Slow::new();
-    let (_managers, wanted) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
-    let mut manager = TaskManager::new(task, wanted, controller.clone(), shared.clone());
+    let (_managers, desired) = watch::channel(DesiredTask::Assigned(Arc::new(task.clone())));
+    let mut manager = TaskManager::new(task, desired, controller.clone(), shared.clone());
 
     let mut stopping = Box::pin(manager.run_step());
     for clients in [1, 1, 0, 0] {
         controller.clients.send_replace(clients);
-        hands.advance(Duration::from_secs(1));
+        clock.advance(Duration::from_secs(1));
         shared.lease.renew(shared.lease.current_time());
         assert_eq!((&mut stopping).now_or_never(), None);
         assert_eq!(controller.leases.lock().unwrap().pop(), Some(Duration::from_secs(18)), "{clients} clients");

@@ -24,7 +24,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Opens a tunnel's target. `container` is `None` if the task is not on this node.
 ///
 /// # Errors
-/// It cannot be opened, or is not known to this release.
+/// The target cannot be opened, or this release does not support it.
 pub(super) async fn open_tunnel_target(
     executor: &dyn Executor,
     container: Option<Arc<dyn Controller>>,
@@ -65,13 +65,13 @@ pub(super) async fn relay_tunnel_to_leader(
     };
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
     for first in [Part::Serves(id), first] {
-        // There is room for both.
+        // The channel has capacity for both messages.
         let _ = sender.try_send(tunnel_message(first));
     }
     let channel =
         managers.channel(ConnectionKind::Alone).await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let answer = LogBrokerClient::new(channel).serve_tunnel(ReceiverStream::new(receiver)).await?;
-    let mut parts = answer.into_inner();
+    let response = LogBrokerClient::new(channel).serve_tunnel(ReceiverStream::new(receiver)).await?;
+    let mut parts = response.into_inner();
     let Ok(OpenedTunnel { stream, program, .. }) = opened else {
         drop(sender);
         // Closing the stream before the leader has read the error would drop the error.
@@ -86,8 +86,8 @@ pub(super) async fn relay_tunnel_to_leader(
             }
         }
     };
-    let patience = async { clock.sleep(DRAIN_TIMEOUT).await };
-    if let Err(error) = tunnel::relay_bytes(stream, parts, sender, signalled, &Notify::new(), patience).await {
+    let drain_timeout = async { clock.sleep(DRAIN_TIMEOUT).await };
+    if let Err(error) = tunnel::relay_bytes(stream, parts, sender, signalled, &Notify::new(), drain_timeout).await {
         tracing::debug!(%error, "the tunnel was cut");
     }
     Ok(())

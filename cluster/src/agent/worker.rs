@@ -41,7 +41,7 @@ impl LocalTasks {
         self.lock().assigned.get(id).cloned()
     }
 
-    /// All of them, as assigned.
+    /// All tasks, as assigned.
     pub(super) fn all_assigned_tasks(&self) -> Vec<Arc<Task>> {
         self.lock().assigned.values().cloned().collect()
     }
@@ -67,7 +67,7 @@ impl LocalTasks {
 }
 
 struct Managed {
-    wanted: watch::Sender<DesiredTask>,
+    desired: watch::Sender<DesiredTask>,
     task: AbortHandle,
 }
 
@@ -81,12 +81,12 @@ pub(super) struct Worker {
     network: watch::Sender<Option<network::DesiredNetwork>>,
     /// The node's current assignment set.
     set: Option<AssignmentSetId>,
-    blobs: watch::Sender<SecretCache>,
+    secrets: watch::Sender<SecretCache>,
     local: LocalTasks,
     /// Removes containers of unknown tasks.
     cleaner: Option<AbortHandle>,
     /// Cluster-wide network settings, without any networks.
-    everywhere: NetworkTables,
+    cluster_settings: NetworkTables,
     network_keys: Vec<NetworkKey>,
     stop: CancellationToken,
 }
@@ -102,13 +102,13 @@ impl Worker {
         let tables = disk.load_network_tables()?;
         let (carried, carried_receiver) = watch::channel(DataPlaneStatus::default());
         let network = watch::Sender::new(None);
-        let blobs = watch::Sender::new(SecretCache::default());
+        let secrets = watch::Sender::new(SecretCache::default());
         let mut running = JoinSet::new();
         running.spawn(crate::liveness::watch(
             "network reconciler",
             network::reconcile_data_plane(
                 config.executor.clone(),
-                config.surroundings.clone(),
+                config.env.clone(),
                 config.health.clone(),
                 network.subscribe(),
                 carried,
@@ -116,21 +116,21 @@ impl Worker {
             ),
         ));
         let local = LocalTasks::default();
-        let (clock, length) = (config.surroundings.clock.clone(), config.timing.self_fence_timeout());
+        let (clock, length) = (config.env.clock.clone(), config.timing.self_fence_timeout());
         let lease = Lease::resume_from_expiry(clock, length, disk.load_lease_expiry()?);
         let shared = Arc::new(Shared {
             disk,
             lease,
             reporter: Reporter::default(),
             carried: carried_receiver,
-            blobs: blobs.subscribe(),
+            secrets: secrets.subscribe(),
             drains: TaskDrainer::new(
                 Some((config.managers.clone(), config.session.subscribe())),
                 config.drain,
                 config.timing.drain_timeout() + config.timing.keepalive_interval(),
-                config.surroundings.clock.clone(),
+                config.env.clock.clone(),
             ),
-            clock: config.surroundings.clock.clone(),
+            clock: config.env.clock.clone(),
         });
         let mut worker = Self {
             assigned: Assigned::from_stored(tasks, tables.clone().unwrap_or_default()),
@@ -139,15 +139,15 @@ impl Worker {
             shared,
             network,
             set: None,
-            blobs,
+            secrets,
             local,
             cleaner: None,
-            everywhere: match &tables {
-                Some(known) => NetworkTables {
-                    data_path_port: known.data_path_port,
-                    keeps_source: known.keeps_source,
-                    underlay_mtu: known.underlay_mtu,
-                    untranslated: known.untranslated,
+            cluster_settings: match &tables {
+                Some(stored) => NetworkTables {
+                    data_path_port: stored.data_path_port,
+                    keeps_source: stored.keeps_source,
+                    underlay_mtu: stored.underlay_mtu,
+                    untranslated: stored.untranslated,
                     ..NetworkTables::default()
                 },
                 None => NetworkTables { data_path_port: DATA_PATH_PORT_DEFAULT, ..NetworkTables::default() },
@@ -161,14 +161,10 @@ impl Worker {
         }
         worker.reconcile_tasks();
         // Started last, so that its first sample covers the adopted tasks.
-        let (executor, surroundings) = (worker.config.executor.clone(), worker.config.surroundings.clone());
-        worker.running.spawn(statistics::sample_service_usage_periodically(
-            executor,
-            worker.local.clone(),
-            surroundings,
-        ));
-        let AgentConfig { health, executor, surroundings, .. } = worker.config.clone();
-        worker.running.spawn(health.measure_host_periodically(executor, surroundings.clock));
+        let (executor, env) = (worker.config.executor.clone(), worker.config.env.clone());
+        worker.running.spawn(statistics::sample_service_usage_periodically(executor, worker.local.clone(), env));
+        let AgentConfig { health, executor, env, .. } = worker.config.clone();
+        worker.running.spawn(health.measure_host_periodically(executor, env.clock));
         Ok(worker)
     }
 
@@ -189,15 +185,15 @@ impl Worker {
 
     /// Applies the cluster-wide network settings of a session message.
     pub(super) fn apply_session_message(&mut self, message: &SessionMessage) {
-        let told = NetworkTables {
+        let settings = NetworkTables {
             data_path_port: if message.data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { message.data_path_port },
             keeps_source: message.keeps_source,
             underlay_mtu: message.underlay_mtu,
             untranslated: message.untranslated,
             ..NetworkTables::default()
         };
-        if self.everywhere != told || self.network_keys != message.network_keys {
-            self.everywhere = told;
+        if self.cluster_settings != settings || self.network_keys != message.network_keys {
+            self.cluster_settings = settings;
             self.network_keys.clone_from(&message.network_keys);
             if self.assigned.complete {
                 self.reconcile_network();
@@ -215,11 +211,11 @@ impl Worker {
         let networks_differ = complete || batch.changes.iter().any(Change::affects_networks);
         self.assigned.apply_assignment_batch(batch)?;
         self.set = Some(set);
-        // First what tasks that start wait for.
+        // Reconcile networks first, because starting tasks wait for them.
         if networks_differ {
             self.reconcile_network();
         }
-        self.blobs.send_if_modified(|present| present.replace_contents(self.assigned.secrets_and_configs()));
+        self.secrets.send_if_modified(|present| present.replace_contents(self.assigned.secrets_and_configs()));
         self.reconcile_tasks();
         if complete {
             self.remove_orphan_containers();
@@ -231,24 +227,24 @@ impl Worker {
         let network = NodeNetwork {
             node_id: self.config.node_id.clone(),
             data_path_addr: self.config.data_path_addr.clone(),
-            tables: self.assigned.merge_into_network_tables(self.everywhere.clone()),
+            tables: self.assigned.merge_into_network_tables(self.cluster_settings.clone()),
             keys: self.network_keys.clone(),
             proxy: self.assigned.proxy_entries(),
         };
-        let known = self.network.borrow().as_ref().map(|wanted| wanted.network.clone());
-        let network = match known {
-            Some(known) if *known == network => known,
+        let current = self.network.borrow().as_ref().map(|desired| desired.network.clone());
+        let network = match current {
+            Some(current) if *current == network => current,
             before => {
                 let network = Arc::new(network);
                 self.shared.disk.store_network_tables(network.clone(), before.as_deref());
                 network
             }
         };
-        let wanted = network::DesiredNetwork { network, set: self.set.clone() };
+        let desired = network::DesiredNetwork { network, set: self.set.clone() };
         self.network.send_if_modified(|present| {
-            let is_news = present.as_ref() != Some(&wanted);
-            *present = Some(wanted);
-            is_news
+            let has_changed = present.as_ref() != Some(&desired);
+            *present = Some(desired);
+            has_changed
         });
     }
 
@@ -261,14 +257,14 @@ impl Worker {
         // Register tasks before their containers are created: a container of an unknown task is removed.
         self.local.replace_tasks(Local { assigned: tasks.clone(), leaving });
         for (id, managed) in &self.managed {
-            let wanted = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
-            managed.wanted.send_if_modified(|present| {
+            let desired = tasks.get(id).map_or(DesiredTask::Removed, |task| DesiredTask::Assigned(task.clone()));
+            managed.desired.send_if_modified(|present| {
                 // Equal pointers need no deep comparison.
-                let differs = match (&*present, &wanted) {
+                let differs = match (&*present, &desired) {
                     (DesiredTask::Assigned(old), DesiredTask::Assigned(new)) if Arc::ptr_eq(old, new) => false,
-                    _ => *present != wanted,
+                    _ => *present != desired,
                 };
-                *present = wanted;
+                *present = desired;
                 differs
             });
         }
@@ -281,14 +277,14 @@ impl Worker {
 
     fn spawn_task_manager(&mut self, task: Arc<Task>) {
         self.shared.disk.store_task(&task);
-        let (wanted, receiver) = watch::channel(DesiredTask::Assigned(task.clone()));
+        let (desired, receiver) = watch::channel(DesiredTask::Assigned(task.clone()));
         let controller = self.config.executor.controller(&task);
         let manager = TaskManager::new(Task::clone(&task), receiver, controller, self.shared.clone());
         let span = tracing::info_span!("task", task.id = %task.id, service.id = %task.service_id);
         let handle = self
             .running
             .spawn(crate::liveness::watch("task manager", manager.run_until_task_removed()).instrument(span));
-        self.managed.insert(task.id.clone(), Managed { wanted, task: handle });
+        self.managed.insert(task.id.clone(), Managed { desired, task: handle });
     }
 
     /// Removes containers of tasks that are not assigned here, perhaps left from before this agent lost its state.
@@ -307,7 +303,7 @@ async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: 
             Ok(()) => return,
             Err(error) => tracing::warn!(%error, "containers of unknown tasks could not be removed"),
         }
-        config.surroundings.clock.sleep(pause).await;
+        config.env.clock.sleep(pause).await;
         pause = (pause * 2).min(Duration::from_secs(60));
     }
 }
@@ -316,7 +312,7 @@ async fn remove_orphan_containers(config: AgentConfig, local: LocalTasks, stop: 
 async fn try_remove_orphan_containers(executor: &dyn Executor, local: &LocalTasks) -> Result<(), ExecutorError> {
     let mut outcome = Ok(());
     for id in executor.present_tasks().await? {
-        // Looked up now: tasks come while others are being removed.
+        // Check each task just before removal: new tasks arrive while others are being removed.
         if local.has_task_manager(&id) {
             continue;
         }

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_fit_the_limits_and_count_what_they_omit() {
+    fn alert_messages_fit_webhook_limits_and_count_omitted_alerts() {
         for (unit, length, count) in itertools::iproduct!(["x", "&", "😀"], [1, 90, 1000], [1, 3, 30, 3000]) {
             let cause = unit.repeat(length);
             let field = |format, name: &str| render_json(format, &cause, count)[name].as_str().unwrap().to_owned();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn discord_is_asked_to_confirm_the_message() {
+    fn discord_webhook_url_gets_wait_true() {
         assert_eq!(with_wait("http://a/b"), "http://a/b?wait=true");
         assert_eq!(with_wait("http://a/b?wait=false&thread_id=1"), "http://a/b?thread_id=1&wait=true");
     }

@@ -31,8 +31,8 @@ impl Schedule {
     }
 
     /// When to send a message, which collects the changes of one group interval.
-    pub(crate) fn message_due_ns(&mut self, has_news: bool, group_interval_ns: i64, now_ns: i64) -> Option<i64> {
-        self.pending_since_ns = has_news.then(|| self.pending_since_ns.unwrap_or(now_ns));
+    pub(crate) fn message_due_ns(&mut self, has_pending: bool, group_interval_ns: i64, now_ns: i64) -> Option<i64> {
+        self.pending_since_ns = has_pending.then(|| self.pending_since_ns.unwrap_or(now_ns));
         self.due_ns(self.pending_since_ns? + group_interval_ns)
     }
 

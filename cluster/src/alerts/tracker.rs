@@ -53,7 +53,7 @@ pub(crate) struct Notice {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Time {
-    /// For what is stored or shown.
+    /// For timestamps that are stored or displayed.
     pub(crate) wall_ns: i64,
     /// For delays.
     pub(crate) monotonic_ns: i64,

@@ -45,9 +45,9 @@ struct SubnetPool {
     last: u32,
     used: BTreeSet<u32>,
     /// Addresses requested by standalone containers: others get them last.
-    asked: BTreeSet<u32>,
+    requested: BTreeSet<u32>,
     /// The number of free addresses between `first` and `last`.
-    left: usize,
+    free_count: usize,
     /// The most recently allocated address.
     cursor: u32,
     cursor_time: i64,
@@ -119,7 +119,7 @@ impl AddressSpaces {
     /// # Errors
     /// As [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_successor_task_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
-        let is_bare = node.attachments.iter().all(|own| own.network_id != *network);
+        let is_bare = node.attachments.iter().all(|attachment| attachment.network_id != *network);
         self.allocate_for_unscheduled_task(network, |_| usize::from(is_bare))
     }
 
@@ -133,13 +133,13 @@ impl AddressSpaces {
     fn allocate_for_unscheduled_task(
         &mut self,
         network: &str,
-        kept: impl FnOnce(&AddressSpace) -> usize,
+        reserve: impl FnOnce(&AddressSpace) -> usize,
     ) -> Result<String, String> {
-        let taken = self.allocate_address_leaving_reserve(network, kept)?;
+        let address = self.allocate_address_leaving_reserve(network, reserve)?;
         if let Some(space) = self.load_address_space(network) {
             space.unplaced += 1;
         }
-        Ok(taken)
+        Ok(address)
     }
 
     /// Allocates the next free address for a node's load balancer, from the reserve that other allocations leave.
@@ -147,18 +147,18 @@ impl AddressSpaces {
     /// # Errors
     /// As [`AddressSpaces::allocate_address`].
     pub(crate) fn allocate_node_balancer_address(&mut self, network: &str, node: &Node) -> Result<String, String> {
-        let taken = self.allocate_address_leaving_reserve(network, |_| 0)?;
+        let address = self.allocate_address_leaving_reserve(network, |_| 0)?;
         if let Some(space) = self.load_address_space(network).filter(|_| node.may_take_tasks()) {
             space.bare_nodes = space.bare_nodes.saturating_sub(1);
         }
-        Ok(taken)
+        Ok(address)
     }
 
     /// Allocates the next free address, provided that the given reserve stays free.
     fn allocate_address_leaving_reserve(
         &mut self,
         network: &str,
-        kept: impl FnOnce(&AddressSpace) -> usize,
+        reserve: impl FnOnce(&AddressSpace) -> usize,
     ) -> Result<String, String> {
         if self.is_node_local(network) {
             return Ok(String::new());
@@ -167,7 +167,7 @@ impl AddressSpaces {
         let Some(space) = self.load_address_space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        if space.free_address_count() > kept(space)
+        if space.free_address_count() > reserve(space)
             && let Some(free) = space.parts.iter_mut().find_map(SubnetPool::allocate_next_address)
         {
             return Ok(free);
@@ -187,22 +187,22 @@ impl AddressSpaces {
         let Some(space) = self.load_address_space(network) else {
             return Err(format!("network {name} not found or without a subnet yet"));
         };
-        let Some(wanted) = parse_address_without_prefix(address) else {
+        let Some(requested) = parse_address_without_prefix(address) else {
             return Err(format!("{address} is not an IPv4 address"));
         };
-        let Some(part) = space.pool_containing(wanted) else {
-            return Err(format!("address {wanted} is not in {} of network {name}", space.format_subnet_list()));
+        let Some(pool) = space.pool_containing(requested) else {
+            return Err(format!("address {requested} is not in {} of network {name}", space.format_subnet_list()));
         };
-        if [part.subnet.network(), part.subnet.broadcast()].contains(&wanted) {
+        if [pool.subnet.network(), pool.subnet.broadcast()].contains(&requested) {
             return Err(format!(
-                "address {wanted} is the network or broadcast address of {} on network {name}: choose another",
-                part.subnet.trunc()
+                "address {requested} is the network or broadcast address of {} on network {name}: choose another",
+                pool.subnet.trunc()
             ));
         }
-        if !part.mark_address_used(u32::from(wanted)) {
-            return Err(format!("address {wanted} is already in use on network {name}"));
+        if !pool.mark_address_used(u32::from(requested)) {
+            return Err(format!("address {requested} is already in use on network {name}"));
         }
-        Ok(format!("{wanted}/{}", part.subnet.prefix_len()))
+        Ok(format!("{requested}/{}", pool.subnet.prefix_len()))
     }
 
     /// Allocates a specific address for a service, which may also use the auxiliary address reserved under its name.
@@ -218,9 +218,9 @@ impl AddressSpaces {
         let is_it = |other: &String| parse_address_without_prefix(other) == parse_address_without_prefix(address);
         let mut pools = self.networks.get(network).into_iter().flat_map(|network| &network.ipam);
         let is_reserved = pools.any(|pool| pool.reserved.get(service).is_some_and(is_it));
-        // One of the same name may still be on its way out.
-        let mut given = self.view.services().values().flat_map(|service| service.virtual_ips());
-        if is_reserved && !given.any(|vip| vip.network_id == network && is_it(&vip.address)) {
+        // A service of the same name that is being removed may still hold the address.
+        let mut allocated = self.view.services().values().flat_map(|service| service.virtual_ips());
+        if is_reserved && !allocated.any(|vip| vip.network_id == network && is_it(&vip.address)) {
             self.release_uncommitted_address(network, address);
         }
         self.allocate_requested_address(network, address)
@@ -262,19 +262,19 @@ impl AddressSpace {
         let mut space = Self { parts, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
             space.bare_nodes -= usize::from(node.may_take_tasks());
-            let own = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
-            own.into_iter().for_each(|attachment| space.record_address_use(&attachment.address, i64::MIN, true));
+            let on_network = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
+            on_network.into_iter().for_each(|attachment| space.record_address_use(&attachment.address, i64::MIN, true));
         }
         for service in view.services_in_group(&ServiceGroup::AddressedOn(network.id.clone())) {
-            let own = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
-            own.for_each(|vip| space.record_address_use(&vip.address, service.meta.created_at_ns, true));
+            let on_network = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
+            on_network.for_each(|vip| space.record_address_use(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
             // Dead tasks show which address was allocated last, and hold theirs only until their replacements are
             // created.
             let alive = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
-            for own in task.networks.iter().filter(|own| own.network_id == network.id) {
-                space.record_address_use(&own.address, task.meta.created_at_ns, alive);
+            for on_network in task.networks.iter().filter(|on_network| on_network.network_id == network.id) {
+                space.record_address_use(&on_network.address, task.meta.created_at_ns, alive);
                 space.unplaced += usize::from(is_task_awaiting_node(task));
             }
         }
@@ -284,7 +284,7 @@ impl AddressSpace {
             } else if let Some(address) = parse_address_without_prefix(&attachment.address)
                 && let Some(part) = space.pool_containing(address)
             {
-                part.asked.insert(u32::from(address));
+                part.requested.insert(u32::from(address));
             }
         }
         Some(space)
@@ -292,7 +292,7 @@ impl AddressSpace {
 
     /// How many addresses are free.
     fn free_address_count(&self) -> usize {
-        self.parts.iter().map(|part| part.left).sum()
+        self.parts.iter().map(|part| part.free_count).sum()
     }
 
     fn record_address_use(&mut self, address: &str, time: i64, alive: bool) {
@@ -307,7 +307,7 @@ impl AddressSpace {
         }
     }
 
-    /// The subnet in which an address is.
+    /// The subnet that contains an address.
     fn pool_containing(&mut self, address: Ipv4Addr) -> Option<&mut SubnetPool> {
         self.parts.iter_mut().find(|part| part.subnet.contains(&address))
     }
@@ -330,26 +330,26 @@ impl SubnetPool {
             first,
             last,
             used: BTreeSet::new(),
-            asked: BTreeSet::new(),
-            left: (first..=last).size_hint().0,
+            requested: BTreeSet::new(),
+            free_count: (first..=last).size_hint().0,
             cursor: first.saturating_sub(1),
             cursor_time: i64::MIN,
         };
-        for held in std::iter::once(&ipam.gateway)
+        for reserved_address in std::iter::once(&ipam.gateway)
             .chain(ipam.reserved.values())
             .filter_map(|address| parse_address_without_prefix(address))
         {
-            part.mark_address_used(u32::from(held));
+            part.mark_address_used(u32::from(reserved_address));
         }
         Some(part)
     }
 
-    /// Gives out the next free address, with prefix length.
+    /// Allocates the next free address, with prefix length.
     fn allocate_next_address(&mut self) -> Option<String> {
-        (self.left > 0).then_some(())?;
+        (self.free_count > 0).then_some(())?;
         let after = (self.cursor.saturating_add(1)..=self.last).chain(self.first..=self.cursor.min(self.last));
         let mut unused = after.filter(|address| !self.used.contains(address));
-        let free = unused.clone().find(|address| !self.asked.contains(address)).or_else(|| unused.next())?;
+        let free = unused.clone().find(|address| !self.requested.contains(address)).or_else(|| unused.next())?;
         self.mark_address_used(free);
         self.cursor = free;
         Some(format!("{}/{}", Ipv4Addr::from(free), self.subnet.prefix_len()))
@@ -359,14 +359,14 @@ impl SubnetPool {
     fn mark_address_used(&mut self, address: u32) -> bool {
         let new = self.used.insert(address);
         if new && (self.first..=self.last).contains(&address) {
-            self.left = self.left.saturating_sub(1);
+            self.free_count = self.free_count.saturating_sub(1);
         }
         new
     }
 
     fn mark_address_free(&mut self, address: u32) {
         if self.used.remove(&address) && (self.first..=self.last).contains(&address) {
-            self.left += 1;
+            self.free_count += 1;
         }
     }
 }
@@ -385,18 +385,18 @@ mod tests {
     }
 
     #[test]
-    fn a_freed_address_rests_until_the_others_were_used() {
+    fn freed_address_is_reused_only_after_all_others() {
         let mut spaces = spaces("10.0.1.0/29", "");
-        let given: Vec<_> = (0..3).map(|_| spaces.allocate_address("n").unwrap()).collect();
-        assert_eq!(given, ["10.0.1.2/29", "10.0.1.3/29", "10.0.1.4/29"]);
+        let allocated: Vec<_> = (0..3).map(|_| spaces.allocate_address("n").unwrap()).collect();
+        assert_eq!(allocated, ["10.0.1.2/29", "10.0.1.3/29", "10.0.1.4/29"]);
         spaces.release_uncommitted_address("n", "10.0.1.3/29");
-        let given: Vec<_> = (0..3).map(|_| spaces.allocate_address("n").unwrap()).collect();
-        assert_eq!(given, ["10.0.1.5/29", "10.0.1.6/29", "10.0.1.3/29"]);
+        let allocated: Vec<_> = (0..3).map(|_| spaces.allocate_address("n").unwrap()).collect();
+        assert_eq!(allocated, ["10.0.1.5/29", "10.0.1.6/29", "10.0.1.3/29"]);
         assert!(spaces.allocate_address("n").unwrap_err().starts_with("no free address in 10.0.1.0/29"));
     }
 
     #[test]
-    fn where_a_subnet_is_full_the_next_one_gives() {
+    fn address_allocation_moves_to_next_subnet_when_full() {
         let subnet = |subnet: &str, gateway: &str| {
             let (subnet, gateway) = (subnet.to_owned(), gateway.to_owned());
             IpamConfig { subnet, gateway, ..IpamConfig::default() }
@@ -404,8 +404,8 @@ mod tests {
         let ipam = vec![subnet("10.0.1.0/29", "10.0.1.1"), subnet("10.7.0.0/24", "10.7.0.1")];
         let network = Network { id: "n".into(), ipam, ..Network::default() };
         let mut spaces = AddressSpaces::new(&View::default(), BTreeMap::from([("n".into(), Arc::new(network))]));
-        let given: Vec<_> = (0..7).map(|_| spaces.allocate_address("n").unwrap()).collect();
-        assert_eq!(given[4..], ["10.0.1.6/29", "10.7.0.2/24", "10.7.0.3/24"]);
+        let allocated: Vec<_> = (0..7).map(|_| spaces.allocate_address("n").unwrap()).collect();
+        assert_eq!(allocated[4..], ["10.0.1.6/29", "10.7.0.2/24", "10.7.0.3/24"]);
         spaces.release_uncommitted_address("n", "10.0.1.4/29");
         assert_eq!(spaces.allocate_address("n").unwrap(), "10.0.1.4/29");
         assert_eq!(spaces.allocate_requested_address("n", "10.7.0.200").unwrap(), "10.7.0.200/24");
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_reserved_is_given_to_nobody() {
+    fn reserved_address_is_never_allocated() {
         let reserved = [("router".to_owned(), "10.0.1.2".to_owned())].into();
         let ipam =
             IpamConfig { subnet: "10.0.1.0/29".into(), gateway: "10.0.1.1".into(), reserved, ..Default::default() };
@@ -425,10 +425,10 @@ mod tests {
     }
 
     #[test]
-    fn a_range_limits_what_is_given_but_not_what_is_asked_for() {
+    fn ip_range_limits_automatic_but_not_requested_addresses() {
         let mut spaces = spaces("10.0.1.0/24", "10.0.1.128/30");
-        let given: Vec<_> = (0..4).map(|_| spaces.allocate_address("n").unwrap()).collect();
-        assert_eq!(given, ["10.0.1.128/24", "10.0.1.129/24", "10.0.1.130/24", "10.0.1.131/24"]);
+        let allocated: Vec<_> = (0..4).map(|_| spaces.allocate_address("n").unwrap()).collect();
+        assert_eq!(allocated, ["10.0.1.128/24", "10.0.1.129/24", "10.0.1.130/24", "10.0.1.131/24"]);
         assert!(spaces.allocate_address("n").is_err());
         assert_eq!(spaces.allocate_requested_address("n", "10.0.1.9").unwrap(), "10.0.1.9/24");
         assert!(spaces.allocate_requested_address("n", "10.0.1.9").unwrap_err().contains("already in use"));
@@ -439,7 +439,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_address_is_given_twice(ops in proptest::collection::vec(any::<bool>(), 0..200)) {
+        fn address_is_never_allocated_twice(ops in proptest::collection::vec(any::<bool>(), 0..200)) {
             let mut spaces = spaces("10.0.1.0/26", "");
             let mut held: Vec<String> = Vec::new();
             for take in ops {

@@ -36,13 +36,13 @@ impl EndpointAllocator {
     pub(super) fn allocate_service_endpoints(
         &mut self,
         view: &View,
-        news: Option<&ViewChanges>,
+        changes: Option<&ViewChanges>,
         ingress: Option<&NetworkId>,
         spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
         self.reopen_changed_route_targets(view);
-        let mut services = self.affected_services(view, news, ingress);
+        let mut services = self.affected_services(view, changes, ingress);
         let mut ports = PortAllocator::new(view, services_holding_ports(view, &services));
         services.sort_by(|a, b| (a.meta.created_at_ns, &a.id).cmp(&(b.meta.created_at_ns, &b.id)));
         self.ingress = ingress.cloned();
@@ -57,13 +57,13 @@ impl EndpointAllocator {
                 spaces,
                 &mut ports,
             );
-            let (given, error) = match &outcome {
+            let (allocated, error) = match &outcome {
                 Ok(endpoint) => (Some(endpoint), ""),
                 Err(reason) => (service.endpoint.as_ref(), reason.as_str()),
             };
-            let is_new = service.endpoint.as_ref() != given || service.allocation_error != error;
+            let is_new = service.endpoint.as_ref() != allocated || service.allocation_error != error;
             if is_new {
-                let (endpoint, allocation_error) = (given.cloned(), error.to_owned());
+                let (endpoint, allocation_error) = (allocated.cloned(), error.to_owned());
                 let mut changed = Service { endpoint, allocation_error, ..service.clone() };
                 start_update_to_join_ingress(view, service, &mut changed);
                 decision.push_action(update(changed));
@@ -93,21 +93,22 @@ impl EndpointAllocator {
     fn affected_services<'a>(
         &self,
         view: &'a View,
-        news: Option<&ViewChanges>,
+        changes: Option<&ViewChanges>,
         ingress: Option<&NetworkId>,
     ) -> Vec<&'a Service> {
         let is_mesh = |network: &NetworkId| ingress == Some(network);
-        let news = news.filter(|news| self.ingress.as_ref() == ingress && !news.networks.iter().any(is_mesh));
-        let Some(news) = news else { return live_services(view).collect() };
-        if news.networks.is_empty() {
-            let ids: BTreeSet<&ServiceId> = news.services.iter().chain(&self.open).collect();
+        let changes =
+            changes.filter(|changes| self.ingress.as_ref() == ingress && !changes.networks.iter().any(is_mesh));
+        let Some(changes) = changes else { return live_services(view).collect() };
+        if changes.networks.is_empty() {
+            let ids: BTreeSet<&ServiceId> = changes.services.iter().chain(&self.open).collect();
             let services = ids.into_iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref);
             return services.filter(|service| !service.pending_delete).collect();
         }
         let is_concerned = |service: &&Service| {
-            news.services.contains(&service.id)
+            changes.services.contains(&service.id)
                 || self.open.contains(&service.id)
-                || news.networks.iter().any(|network| service.is_attached_to_network(network))
+                || changes.networks.iter().any(|network| service.is_attached_to_network(network))
         };
         live_services(view).filter(is_concerned).collect()
     }
@@ -149,9 +150,9 @@ fn live_services(view: &View) -> impl Iterator<Item = &Service> {
 }
 
 /// The services that may hold a port that one of these services requests.
-fn services_holding_ports<'a>(view: &'a View, asking: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
-    let asks = asking.iter().any(|service| service.ingress_ports().next().is_some());
-    asks.then(|| live_services(view)).into_iter().flatten()
+fn services_holding_ports<'a>(view: &'a View, requesters: &[&Service]) -> impl Iterator<Item = &'a Service> + use<'a> {
+    let needs_ports = requesters.iter().any(|service| service.ingress_ports().next().is_some());
+    needs_ports.then(|| live_services(view)).into_iter().flatten()
 }
 
 /// The endpoint that a service would be allocated now; `None` while one of its networks has no subnet.
@@ -184,8 +185,8 @@ pub(crate) fn preview_endpoint(
 fn networks_being_left<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a NetworkId> {
     let is_plain = |id: &NetworkId| view.networks().get(id).is_some_and(|it| !it.spec.ingress && !it.pending_delete);
     let serves = |id: &NetworkId| {
-        let wanted = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
-        wanted.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
+        let active = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
+        active.flat_map(|task| &task.spec.networks).any(|network| network.target == *id)
     };
     let networks = service.virtual_ips().iter().map(|vip| &vip.network_id);
     networks.filter(move |id| !service.is_attached_to_network(id) && is_plain(id) && serves(id))
@@ -201,43 +202,45 @@ fn allocate_endpoint(
 ) -> Result<Endpoint, String> {
     let mode = service.spec.endpoint.mode;
     let ports = ports.allocate_published_ports(service)?;
-    let mut wanted: Vec<&NetworkId> = Vec::new();
+    let mut needed: Vec<&NetworkId> = Vec::new();
     if mode == EndpointMode::Vip {
         if service.ingress_ports().next().is_some() {
-            wanted.push(ingress.ok_or("there is no ingress network: create one to publish ports")?);
+            needed.push(ingress.ok_or("there is no ingress network: create one to publish ports")?);
         }
         for network in &service.spec.task.networks {
             let target = &network.target;
-            let is_own = PREDEFINED_NETWORKS.contains(&target.as_str()) || spaces.is_node_local(target);
-            if !is_own && !wanted.contains(&target) {
-                wanted.push(target);
+            let is_local = PREDEFINED_NETWORKS.contains(&target.as_str()) || spaces.is_node_local(target);
+            if !is_local && !needed.contains(&target) {
+                needed.push(target);
             }
         }
-        wanted.extend(networks_being_left(view, service));
+        needed.extend(networks_being_left(view, service));
     }
     let present = service.virtual_ips();
     let mut virtual_ips: Vec<VirtualIp> = Vec::new();
-    let asked = |network: &NetworkId| {
+    let requested_address = |network: &NetworkId| {
         let attachment = service.spec.task.networks.iter().find(|attachment| attachment.target == *network)?;
         Some(attachment.virtual_address.as_str()).filter(|address| !address.is_empty())
     };
-    for network in wanted {
-        let kept = present.iter().find(|v| v.network_id == *network && spaces.is_network_ready(network));
-        let kept = kept.filter(|vip| {
-            asked(network).is_none_or(|address| {
+    for network in needed {
+        let existing = present.iter().find(|v| v.network_id == *network && spaces.is_network_ready(network));
+        let existing = existing.filter(|vip| {
+            requested_address(network).is_none_or(|address| {
                 parse_address_without_prefix(address) == parse_address_without_prefix(&vip.address)
             })
         });
-        let taken = match (kept, asked(network)) {
+        let allocated = match (existing, requested_address(network)) {
             (Some(vip), _) => Ok(vip.address.clone()),
             (None, Some(address)) => spaces.allocate_requested_service_address(network, address, service.name()),
             (None, None) => spaces.allocate_address(network),
         };
-        match taken {
+        match allocated {
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
-                // What was taken just now is not committed: others may have it, unless it may be reserved.
-                for vip in virtual_ips.iter().filter(|v| !present.contains(v) && asked(&v.network_id).is_none()) {
+                // The addresses just allocated will not be committed: release them, except requested ones, which may be reserved.
+                for vip in
+                    virtual_ips.iter().filter(|v| !present.contains(v) && requested_address(&v.network_id).is_none())
+                {
                     spaces.release_uncommitted_address(&vip.network_id, &vip.address);
                 }
                 return Err(reason);

@@ -17,8 +17,8 @@ const FOREIGN_MAX: usize = 8;
 /// The VNIs that other software uses on the nodes.
 pub(super) fn foreign_vnis(view: &View) -> BTreeSet<u32> {
     let nodes = view.nodes_in_group(&NodeGroup::WithForeignVnis);
-    let told = nodes.filter_map(|node| node.description.as_ref()).map(|known| &known.taken_vnis);
-    told.filter(|taken| taken.len() <= FOREIGN_MAX).flatten().copied().collect()
+    let reported = nodes.filter_map(|node| node.description.as_ref()).map(|description| &description.taken_vnis);
+    reported.filter(|vnis| vnis.len() <= FOREIGN_MAX).flatten().copied().collect()
 }
 
 /// Whether a network needs another VNI. One that the user chose stays, and the nodes report the conflict.
@@ -40,11 +40,11 @@ pub(super) struct VniAllocator<'a> {
 impl<'a> VniAllocator<'a> {
     /// Resumes allocation after the VNIs of these networks.
     pub(super) fn new(networks: &'a [Arc<Network>], foreign: BTreeSet<u32>) -> Self {
-        let given = || networks.iter().filter(|network| network.vni != 0);
+        let allocated = || networks.iter().filter(|network| network.vni != 0);
         let last =
-            given().filter(|network| !has_user_chosen_vni(network)).max_by_key(|n| (n.meta.created_at_ns, n.vni));
+            allocated().filter(|network| !has_user_chosen_vni(network)).max_by_key(|n| (n.meta.created_at_ns, n.vni));
         Self {
-            used: given().map(|network| (network.vni, network.name())).collect(),
+            used: allocated().map(|network| (network.vni, network.name())).collect(),
             foreign,
             last: last.map_or(0, |network| network.vni).max(VNI_MIN - 1),
         }
@@ -68,8 +68,8 @@ impl<'a> VniAllocator<'a> {
     /// notices only those that conflict.
     pub(super) fn allocate_next_free_vni(&mut self, network: &'a Network) -> Result<u32, String> {
         let step = 1_u32 << self.foreign.len().min(STEP_MAX);
-        let begin = VNI_MIN + (self.last + step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);
-        let mut next = (begin..=VNI_MAX).chain(VNI_MIN..begin);
+        let start = VNI_MIN + (self.last + step - VNI_MIN) % (VNI_MAX - VNI_MIN + 1);
+        let mut next = (start..=VNI_MAX).chain(VNI_MIN..start);
         let free = next.find(|vni| !self.used.contains_key(vni) && !self.foreign.contains(vni));
         self.last = free.ok_or("all VXLAN identifiers are in use: remove networks")?;
         self.used.insert(self.last, network.name());
@@ -82,16 +82,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_gets_past_many_that_somebody_else_has_before_its_node_is_ignored() {
-        for begin in [VNI_MIN, VNI_MAX - 50] {
-            let (mut network, mut known) = (Network { vni: begin, ..Network::default() }, BTreeSet::new());
-            let others = |vni: u32| (begin..=VNI_MAX).chain(VNI_MIN..VNI_MIN + 50).take(100).any(|other| other == vni);
+    fn vni_allocation_skips_large_foreign_range_within_report_limit() {
+        for start in [VNI_MIN, VNI_MAX - 50] {
+            let (mut network, mut foreign) = (Network { vni: start, ..Network::default() }, BTreeSet::new());
+            let others = |vni: u32| (start..=VNI_MAX).chain(VNI_MIN..VNI_MIN + 50).take(100).any(|other| other == vni);
             while others(network.vni) {
-                known.insert(network.vni);
+                foreign.insert(network.vni);
                 let networks = [Arc::new(network.clone())];
-                network.vni = VniAllocator::new(&networks, known.clone()).allocate_next_free_vni(&networks[0]).unwrap();
+                network.vni =
+                    VniAllocator::new(&networks, foreign.clone()).allocate_next_free_vni(&networks[0]).unwrap();
             }
-            assert!(known.len() <= FOREIGN_MAX, "{known:?}");
+            assert!(foreign.len() <= FOREIGN_MAX, "{foreign:?}");
         }
     }
 }

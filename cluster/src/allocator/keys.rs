@@ -36,7 +36,7 @@ pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, d
     }
     while keys.len() < 2 || keys.last().is_some_and(|last| last.made_at_ns != now_ns) {
         let number = keys.last().map_or(0, |last| last.number).wrapping_add(1);
-        // Together more than 256 bits.
+        // Two IDs together have more than 256 bits.
         keys.push(NetworkKey { number, secret: format!("{}{}", ids(), ids()), made_at_ns: now_ns });
     }
     keys.drain(..keys.len().saturating_sub(RETAINED_KEYS));
@@ -52,7 +52,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn everybody_knows_a_key_before_it_is_used() {
+    fn network_key_is_distributed_before_use() {
         let mut view = View::default();
         let apply = |actions, view: &mut View| {
             let version = view.version() + 1;
@@ -80,14 +80,14 @@ mod tests {
         let period = nanoseconds(ROTATION_PERIOD);
         let mut now = 1;
         let mut used = None;
-        for round in 0..8 {
+        for rotation in 0..8 {
             let decision = decide(&view, now);
             assert_eq!(decision.wake_at, Some(now + period));
-            let known = view.cluster().unwrap().network_keys.clone();
+            let previous_keys = view.cluster().unwrap().network_keys.clone();
             apply(decision.changes.concat(), &mut view);
             let keys = view.cluster().unwrap().network_keys.clone();
             let sending = keys[keys.len() - 2].clone();
-            assert!(round == 0 || known.contains(&sending), "{keys:?}");
+            assert!(rotation == 0 || previous_keys.contains(&sending), "{keys:?}");
             assert_ne!(used.replace(sending.number), Some(sending.number));
             assert!(keys.len() <= RETAINED_KEYS);
             assert!(decide(&view, now + 1).changes.is_empty());
@@ -96,12 +96,12 @@ mod tests {
         let secrets: std::collections::BTreeSet<String> =
             view.cluster().unwrap().network_keys.iter().map(|key| key.secret.clone()).collect();
         assert_eq!(secrets.len(), RETAINED_KEYS);
-        // The clock was ahead all the while.
+        // The clock was ahead until now, and is set back.
         let last = |view: &View| view.cluster().unwrap().network_keys.last().unwrap().number;
         let before = last(&view);
-        for (now, more) in [(1, 0), (1 + period, 1)] {
+        for (now, added) in [(1, 0), (1 + period, 1)] {
             apply(decide(&view, now).changes.concat(), &mut view);
-            assert_eq!(last(&view), before + more);
+            assert_eq!(last(&view), before + added);
         }
     }
 }

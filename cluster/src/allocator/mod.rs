@@ -2,8 +2,8 @@
 //! addresses of tasks, node load balancers and standalone containers, and the keys of encrypted networks. A fully
 //! allocated task becomes PENDING.
 //!
-//! What is used is read from the committed objects at each call, so nothing can leak and nothing has to be rebuilt.
-//! Addresses are given serially: the next after the one given last, so that a freed one rests before it is used again.
+//! Usage is read from the committed objects on each call, so nothing can leak and no state has to be rebuilt. Addresses are allocated
+//! sequentially, after the last allocated one, so that a freed address is not reused at once.
 
 pub(crate) mod addresses;
 mod endpoints;
@@ -35,16 +35,16 @@ pub(crate) fn allocate_networks(view: &View) -> Vec<StoreAction> {
 /// The reconciler that allocates network resources.
 #[derive(Debug, Default)]
 pub(crate) struct Allocator {
-    turn: AllocationLock,
+    lock: AllocationLock,
     reader: ChangeReader,
     nodes: NodeAddressAllocator,
     endpoints: EndpointAllocator,
 }
 
 impl Allocator {
-    /// Shares the lock `turn` with everything else that allocates addresses and ports.
-    pub(crate) fn new(turn: AllocationLock) -> Self {
-        Self { turn, ..Self::default() }
+    /// Shares the lock `lock` with everything else that allocates addresses and ports.
+    pub(crate) fn new(lock: AllocationLock) -> Self {
+        Self { lock, ..Self::default() }
     }
 }
 
@@ -57,17 +57,18 @@ impl Reconciler for Allocator {
         let mut decision = Decision::default();
         keys::rotate_network_keys(view, now_ns, ids, &mut decision);
         let networks = networks::allocate_subnets_and_vnis(view, &mut decision);
-        let (ingress, everywhere) = (networks::ingress_network(&networks), networks::networks_on_all_nodes(&networks));
+        let (ingress, on_all_nodes) =
+            (networks::ingress_network(&networks), networks::networks_on_all_nodes(&networks));
         let mut spaces = AddressSpaces::new(view, networks);
-        let news = self.reader.read_changes(view, now_ns);
-        self.nodes.allocate_balancer_addresses(view, news.as_ref(), everywhere, &mut spaces, &mut decision);
-        self.endpoints.allocate_service_endpoints(view, news.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
+        let changes = self.reader.read_changes(view, now_ns);
+        self.nodes.allocate_balancer_addresses(view, changes.as_ref(), on_all_nodes, &mut spaces, &mut decision);
+        self.endpoints.allocate_service_endpoints(view, changes.as_ref(), ingress.as_ref(), &mut spaces, &mut decision);
         tasks::allocate_new_tasks(view, now_ns, ingress.as_ref(), &self.endpoints, &mut spaces, &mut decision);
         tasks::allocate_attachments(view, &mut spaces, &mut decision);
         decision
     }
 
     fn turn(&self) -> Option<&AllocationLock> {
-        Some(&self.turn)
+        Some(&self.lock)
     }
 }

@@ -35,8 +35,8 @@ pub(super) fn ingress_network(networks: &BTreeMap<NetworkId, Arc<Network>>) -> O
 /// The networks present on every node: the ingress network and the attachable node-local ones. The latter cost a node
 /// only a file, and no address allocation announces a container that is about to join one.
 pub(super) fn networks_on_all_nodes(networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<NetworkId> {
-    let own = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
-    own.map(|network| network.id.clone()).chain(ingress_network(networks)).collect()
+    let node_local = networks.values().filter(|network| network.spec.attachable && !network.is_overlay());
+    node_local.map(|network| network.id.clone()).chain(ingress_network(networks)).collect()
 }
 
 /// Allocates missing subnets, and replaces VXLAN IDs that other software uses on a node. Returns all live networks.
@@ -52,18 +52,18 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
     }
     pending.sort_by_key(|n| (!n.spec.ingress, n.meta.created_at_ns, n.id.clone()));
     let all: Vec<Arc<Network>> = networks.values().cloned().collect();
-    let mut taken =
+    let mut used =
         UsedSubnets::new(view, subnet::subnets_with_network_names(all.iter().map(|n| (n.ipam.as_slice(), n.name()))));
     let mut identifiers = VniAllocator::new(&all, foreign);
     let mut changed: Vec<Network> = Vec::new();
     for network in &pending {
-        let given = choose_subnets(view, network, &taken)
+        let allocated = choose_subnets(view, network, &used)
             .and_then(|ipam| Ok((ipam, identifiers.allocate_network_vni(network)?)));
         let mut now = Network::clone(network);
-        match given {
+        match allocated {
             Ok((ipam, vni)) => {
-                let given = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
-                given.for_each(|subnet| taken.mark_subnet_used(subnet, network.name()));
+                let allocated = ipam.iter().filter_map(|ipam| ipam.subnet.parse::<Ipv4Net>().ok());
+                allocated.for_each(|subnet| used.mark_subnet_used(subnet, network.name()));
                 (now.ipam, now.vni) = (ipam, vni);
                 now.allocation_error.clear();
             }
@@ -72,7 +72,7 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
         changed.extend(Some(now).filter(|now| *now != **network));
     }
     for network in &displaced {
-        // Without another it stays as it is: most nodes can carry it.
+        // If no other VNI is free, the network keeps its current one, which works on most nodes.
         changed.extend(
             identifiers.allocate_next_free_vni(network).ok().map(|vni| Network { vni, ..Network::clone(network) }),
         );
@@ -85,28 +85,32 @@ pub(super) fn allocate_subnets_and_vnis(view: &View, decision: &mut Decision) ->
 }
 
 /// The requested subnets, or else a free one.
-fn choose_subnets(view: &View, network: &Network, taken: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
-    let asked = &network.spec.ipam;
-    let checked = if asked.iter().any(|ipam| !ipam.subnet.is_empty()) {
+fn choose_subnets(view: &View, network: &Network, used: &UsedSubnets<'_>) -> Result<Vec<IpamConfig>, String> {
+    let requested = &network.spec.ipam;
+    let checked = if requested.iter().any(|ipam| !ipam.subnet.is_empty()) {
         let sized: Vec<_> =
-            asked.iter().map(|ipam| resolve_requested_size(view, ipam, taken)).collect::<Result<_, _>>()?;
-        subnet::validate_network_subnets(&sized, network.name(), taken.subnets.clone())
+            requested.iter().map(|ipam| resolve_requested_size(view, ipam, used)).collect::<Result<_, _>>()?;
+        subnet::validate_network_subnets(&sized, network.name(), used.subnets.clone())
     } else {
-        let free = find_free_subnet(view, taken, network.spec.ingress)?.to_string();
-        let chosen = IpamConfig { subnet: free, ..asked.first().cloned().unwrap_or_default() };
-        // What is free need not be compared with each of the others.
+        let free = find_free_subnet(view, used, network.spec.ingress)?.to_string();
+        let chosen = IpamConfig { subnet: free, ..requested.first().cloned().unwrap_or_default() };
+        // A subnet known to be free needs no overlap check.
         subnet::validate_subnet(&chosen, &[]).map(|chosen| vec![chosen])
     };
     checked.map_err(|error| error.to_string())
 }
 
 /// Replaces `0.0.0.0/N` with a free subnet of that size.
-fn resolve_requested_size(view: &View, ipam: &IpamConfig, taken: &UsedSubnets<'_>) -> Result<IpamConfig, String> {
+fn resolve_requested_size(
+    view: &View,
+    ipam: &IpamConfig,
+    used_subnets: &UsedSubnets<'_>,
+) -> Result<IpamConfig, String> {
     let Some(size) = subnet::requested_size(ipam) else { return Ok(ipam.clone()) };
     let (mut pools, _) = default_address_pools(view.cluster().map(AsRef::as_ref));
     pools.retain(|pool| pool.prefix_len() <= size);
     let find = |used: &AddressRanges| pools.iter().find_map(|pool| used.find_free_subnet(pool, size, false));
-    let free = find(&taken.reached).or_else(|| find(&taken.needed));
+    let free = find(&used_subnets.reached).or_else(|| find(&used_subnets.needed));
     let free = free.ok_or_else(|| format!("no default address pool has a free subnet of size /{size}"))?;
     Ok(IpamConfig { subnet: free.to_string(), ..ipam.clone() })
 }
@@ -128,19 +132,19 @@ struct UsedSubnets<'a> {
 
 impl<'a> UsedSubnets<'a> {
     fn new(view: &View, subnets: Vec<(Ipv4Net, &'a str)>) -> Self {
-        let mut taken = Self::default();
-        subnets.into_iter().for_each(|(subnet, name)| taken.mark_subnet_used(subnet, name));
+        let mut used = Self::default();
+        subnets.into_iter().for_each(|(subnet, name)| used.mark_subnet_used(subnet, name));
         let nodes = || view.nodes().values();
         let addresses = nodes().flat_map(|node| [node.data_path_addr.as_str(), node.status.addr.as_str()]);
         for address in addresses.filter_map(|address| address.parse::<Ipv4Addr>().ok()) {
-            taken.needed.insert_subnet(&address.into());
+            used.needed.insert_subnet(&address.into());
             Ipv4Net::new(address, NODE_VICINITY_PREFIX_LEN)
                 .iter()
-                .for_each(|around| taken.reached.insert_subnet(around));
+                .for_each(|nearby| used.reached.insert_subnet(nearby));
         }
-        let routes = nodes().filter_map(|node| node.description.as_ref()).flat_map(|known| &known.routes);
-        routes.filter_map(|route| route.parse().ok()).for_each(|route| taken.reached.insert_subnet(&route));
-        taken
+        let routes = nodes().filter_map(|node| node.description.as_ref()).flat_map(|description| &description.routes);
+        routes.filter_map(|route| route.parse().ok()).for_each(|route| used.reached.insert_subnet(&route));
+        used
     }
 
     fn mark_subnet_used(&mut self, subnet: Ipv4Net, network: &'a str) {
@@ -152,20 +156,20 @@ impl<'a> UsedSubnets<'a> {
 
 /// The first free subnet of the pools; for the ingress network, the last one of the first pool that has any. It never
 /// contains a node's address and, if possible, overlaps no node's routes.
-fn find_free_subnet(view: &View, taken: &UsedSubnets<'_>, ingress: bool) -> Result<Ipv4Net, String> {
+fn find_free_subnet(view: &View, used: &UsedSubnets<'_>, ingress: bool) -> Result<Ipv4Net, String> {
     let cluster = view.cluster().map(AsRef::as_ref);
     let (pools, size) = default_address_pools(cluster);
-    let wanted = match ingress {
+    let desired_size = match ingress {
         true => INGRESS_SIZE,
         // The user configured a non-default subnet size.
         false if size != SUBNET_SIZE_DEFAULT => size,
         false => prefix_len_for_nodes(view.nodes().len()),
     };
-    let large = |pool: &Ipv4Net| size.min(wanted.max(pool.prefix_len().saturating_add(POOL_SHARE)));
-    // Where no large one is left, one of the usual size has to do.
+    let large = |pool: &Ipv4Net| size.min(desired_size.max(pool.prefix_len().saturating_add(POOL_SHARE)));
+    // If no large subnet is free, fall back to the default size.
     let tries = pools.iter().map(|pool| (pool, large(pool))).chain(pools.iter().map(|pool| (pool, size)));
-    let tries = tries.clone().map(|found| (found, &taken.reached)).chain(tries.map(|found| (found, &taken.needed)));
-    let free = tries.into_iter().find_map(|((pool, size), taken)| taken.find_free_subnet(pool, size, ingress));
+    let tries = tries.clone().map(|found| (found, &used.reached)).chain(tries.map(|found| (found, &used.needed)));
+    let free = tries.into_iter().find_map(|((pool, size), used)| used.find_free_subnet(pool, size, ingress));
     free.ok_or_else(|| "all default address pools are used up: remove networks or give a --subnet".into())
 }
 
@@ -195,7 +199,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn a_subnet_has_room_for_the_nodes() {
+    fn allocated_subnet_is_sized_for_node_count() {
         let view = |nodes: usize, pool: &str, subnet_size: u32| {
             let pools = vec![pool.to_owned()];
             let cluster = Cluster { id: "c".into(), default_address_pool: pools, subnet_size, ..Cluster::default() };
@@ -205,11 +209,11 @@ mod tests {
             view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
             view
         };
-        let check = |nodes: usize, (pool, size): (&str, u32), taken: &[String], expected: [&str; 2]| {
+        let check = |nodes: usize, (pool, size): (&str, u32), used: &[String], expected: [&str; 2]| {
             let view = view(nodes, pool, size);
-            let taken = UsedSubnets::new(&view, taken.iter().map(|text| (text.parse().unwrap(), "other")).collect());
-            let given = [true, false].map(|ingress| find_free_subnet(&view, &taken, ingress).unwrap().to_string());
-            assert_eq!(given, expected, "{nodes} nodes, {pool}, /{size}");
+            let used = UsedSubnets::new(&view, used.iter().map(|text| (text.parse().unwrap(), "other")).collect());
+            let allocated = [true, false].map(|ingress| find_free_subnet(&view, &used, ingress).unwrap().to_string());
+            assert_eq!(allocated, expected, "{nodes} nodes, {pool}, /{size}");
         };
         check(1, ("10.0.0.0/8", 24), &[], ["10.255.0.0/16", "10.0.0.0/24"]);
         check(1000, ("10.0.0.0/8", 24), &["10.0.1.0/24".into()], ["10.255.0.0/16", "10.0.16.0/20"]);
@@ -218,7 +222,7 @@ mod tests {
         check(1000, ("10.20.0.0/20", 24), &[], ["10.20.15.0/24", "10.20.0.0/24"]);
         check(1000, ("10.20.0.0/24", 24), &[], ["10.20.0.0/24", "10.20.0.0/24"]);
         check(1, ("10.20.0.0/24", 28), &["10.20.0.240/28".into()], ["10.20.0.224/28", "10.20.0.0/28"]);
-        // Nobody loses sight of what a node reaches, as long as there is anything else.
+        // Subnets that a node has routes to are avoided while any others are free.
         let neighbour = |routes: &[&str]| {
             let description = NodeDescription {
                 routes: routes.iter().map(|route| (*route).to_owned()).collect(),
@@ -236,13 +240,13 @@ mod tests {
         assert_eq!(neighbour(&[]), ["10.255.0.0/16", "10.1.0.0/24"]);
         assert_eq!(neighbour(&["10.255.3.0/24", "10.1.0.0/17"]), ["10.254.0.0/16", "10.1.128.0/24"]);
         assert_eq!(neighbour(&["10.0.0.0/8"]), ["10.255.0.0/16", "10.0.0.0/24"]);
-        // Where no large one is left, one of the usual size has to do.
+        // If no large subnet is free, the default size is used.
         let scattered: Vec<String> = (0..16).map(|part| format!("10.20.{}.0/24", part * 16)).collect();
         check(1000, ("10.20.0.0/16", 24), &scattered, ["10.20.255.0/24", "10.20.1.0/24"]);
     }
 
     #[test]
-    fn a_network_has_all_subnets_that_were_asked_for() {
+    fn network_gets_all_requested_subnets_unless_they_overlap() {
         let subnet = |subnet: &str| IpamConfig { subnet: subnet.to_owned(), ..IpamConfig::default() };
         let spec = NetworkSpec { ipam: vec![subnet("10.5.0.0/24"), subnet("10.6.0.0/24")], ..NetworkSpec::default() };
         let network = |id: &str, spec| Network { id: id.into(), spec, ..Network::default() };
@@ -256,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_leaves_an_identifier_that_somebody_else_has_on_a_node() {
+    fn network_moves_off_vni_used_by_other_software_on_node() {
         let network = |id: &str, chosen: Option<&str>| {
             let name = "com.docker.network.driver.overlay.vxlanid_list".to_owned();
             let driver_options = chosen.map(|vni| (name, vni.to_owned())).into_iter().collect();
@@ -281,20 +285,20 @@ mod tests {
             networks.values().map(|network| (network.vni, network.allocation_error.clone())).collect::<Vec<_>>()
         };
         let fine = |vni: u32| (vni, String::new());
-        let made = after(vec![node("n", vec![4097]), network("a", None), network("b", None)]);
-        assert_eq!(made, [fine(4098), fine(4100)]);
+        let allocated = after(vec![node("n", vec![4097]), network("a", None), network("b", None)]);
+        assert_eq!(allocated, [fine(4098), fine(4100)]);
         let refused = "VXLAN identifier 70 is in use by network c: choose another, or leave it out".to_owned();
-        let made = after(vec![network("c", Some("70")), network("d", Some("70"))]);
-        assert_eq!(made[2..], [fine(70), (0, refused.clone())]);
+        let allocated = after(vec![network("c", Some("70")), network("d", Some("70"))]);
+        assert_eq!(allocated[2..], [fine(70), (0, refused.clone())]);
         let moved = after(vec![node("m", vec![70, 4098])]);
         assert_eq!(moved, [fine(4108), fine(4100), fine(70), (0, refused)], "what was chosen stays");
-        // Whatever came next would be taken, too.
+        // The next VNIs would be in use too.
         assert_eq!(after(vec![node("shared", (4100..4110).collect())]), moved);
     }
 
-    /// With each part of the pool compared to each network, this would not end.
+    /// This test would not finish if each subnet of the pool were compared with each network.
     #[test]
-    fn ten_thousand_networks_have_subnets_of_their_own() {
+    fn ten_thousand_networks_get_distinct_subnets_and_vnis() {
         let network = |number: usize| {
             let spec = NetworkSpec { driver: "overlay".into(), ..NetworkSpec::default() };
             create(Network { id: format!("n{number:05}").into(), spec, ..Network::default() })

@@ -22,15 +22,15 @@ impl NodeAddressAllocator {
     pub(super) fn allocate_balancer_addresses(
         &mut self,
         view: &View,
-        news: Option<&ViewChanges>,
+        changes: Option<&ViewChanges>,
         everywhere: Vec<NetworkId>,
         spaces: &mut AddressSpaces,
         decision: &mut Decision,
     ) {
-        let news = news.filter(|_| self.everywhere == everywhere);
+        let changes = changes.filter(|_| self.everywhere == everywhere);
         self.everywhere = everywhere;
-        let nodes = match news {
-            Some(news) => self.affected_nodes(view, news, spaces),
+        let nodes = match changes {
+            Some(changes) => self.affected_nodes(view, changes, spaces),
             None => view.nodes().keys().cloned().collect(),
         };
         self.open.clear();
@@ -41,10 +41,10 @@ impl NodeAddressAllocator {
         }
     }
 
-    fn affected_nodes(&self, view: &View, news: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
-        let mut nodes: BTreeSet<NodeId> = news.nodes.iter().chain(&self.open).cloned().collect();
+    fn affected_nodes(&self, view: &View, changes: &ViewChanges, spaces: &AddressSpaces) -> BTreeSet<NodeId> {
+        let mut nodes: BTreeSet<NodeId> = changes.nodes.iter().chain(&self.open).cloned().collect();
         // Nodes that wait for a new network are already in `open`.
-        let gone = news.networks.iter().filter(|network| !spaces.is_network_ready(network));
+        let gone = changes.networks.iter().filter(|network| !spaces.is_network_ready(network));
         nodes.extend(gone.flat_map(|network| view.nodes_of_network(network)).map(|node| node.id.clone()));
         nodes
     }
@@ -59,22 +59,24 @@ fn allocate_balancer_addresses(
     decision: &mut Decision,
 ) -> bool {
     let registered = node.description.is_some();
-    let wanted = networks_needed_by_node(view, &node.id, if registered { everywhere } else { &[] });
-    let is_kept = |own: &&NodeAttachment| wanted.contains(&own.network_id) && spaces.is_network_ready(&own.network_id);
-    let mut kept: Vec<NodeAttachment> = node.attachments.iter().filter(is_kept).cloned().collect();
-    let present: BTreeSet<NetworkId> = kept.iter().map(|own| own.network_id.clone()).collect();
+    let needed = networks_needed_by_node(view, &node.id, if registered { everywhere } else { &[] });
+    let is_retained = |attachment: &&NodeAttachment| {
+        needed.contains(&attachment.network_id) && spaces.is_network_ready(&attachment.network_id)
+    };
+    let mut attachments: Vec<NodeAttachment> = node.attachments.iter().filter(is_retained).cloned().collect();
+    let present: BTreeSet<NetworkId> = attachments.iter().map(|attachment| attachment.network_id.clone()).collect();
     let mut has_all = true;
-    for network in wanted.into_iter().filter(|network| !present.contains(*network)) {
+    for network in needed.into_iter().filter(|network| !present.contains(*network)) {
         match spaces.allocate_node_balancer_address(network, node) {
-            Ok(address) => kept.push(NodeAttachment { network_id: network.clone(), address }),
+            Ok(address) => attachments.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
                 has_all = false;
                 report_missing_address(view, node, network, &reason, decision);
             }
         }
     }
-    if kept != node.attachments {
-        decision.push_action(update(Node { attachments: kept, ..Node::clone(node) }));
+    if attachments != node.attachments {
+        decision.push_action(update(Node { attachments, ..Node::clone(node) }));
         has_all = false;
     }
     has_all

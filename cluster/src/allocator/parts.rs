@@ -54,7 +54,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_free_is_what_nobody_has(
+        fn free_subnet_search_returns_only_unused_subnets(
             taken in proptest::collection::vec((any::<u8>(), 20..=32_u8), 0..40),
             size in 18..=30_u8,
             is_last in any::<bool>(),

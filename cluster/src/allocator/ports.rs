@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::model::{PortConfig, PortProtocol, Service, ServiceId};
 use crate::store::View;
 
-/// Ports given to services that ask for none in particular.
+/// Ports allocated to services that request no specific port.
 pub(crate) const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
 
 /// A protocol and a number.
@@ -23,11 +23,11 @@ pub(crate) struct PortAllocator<'a> {
 /// The committed ports that match the specification.
 fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterator<Item = u32> {
     let ports = service.allocated_ports().iter().filter(|p| p.is_ingress() && p.published_port != 0);
-    let same = move |p: &&PortConfig| {
+    let matches = move |p: &&PortConfig| {
         (&p.name, p.protocol, p.target_port) == (&spec.name, spec.protocol, spec.target_port)
             && (spec.published_port == 0 || spec.published_port == p.published_port)
     };
-    ports.filter(same).map(|p| p.published_port)
+    ports.filter(matches).map(|p| p.published_port)
 }
 
 impl<'a> PortAllocator<'a> {
@@ -55,21 +55,21 @@ impl<'a> PortAllocator<'a> {
     /// A user-facing message, if a port is in use or none is left.
     pub(crate) fn allocate_published_ports(&mut self, service: &Service) -> Result<Vec<PortConfig>, String> {
         let mut resolved = Vec::new();
-        let asked = &service.spec.endpoint.ports;
+        let requested = &service.spec.endpoint.ports;
         // A number that the user specifies is never given to a port without one.
-        let mut own: BTreeSet<Port> = asked.iter().map(|port| (port.protocol, port.published_port)).collect();
-        for port in asked {
+        let mut claimed: BTreeSet<Port> = requested.iter().map(|port| (port.protocol, port.published_port)).collect();
+        for port in requested {
             let mut port = port.clone();
             if port.is_ingress() {
-                let kept =
-                    matching_allocated_ports(&port, service).filter(|number| !own.contains(&(port.protocol, *number)));
+                let previous = matching_allocated_ports(&port, service)
+                    .filter(|number| !claimed.contains(&(port.protocol, *number)));
                 // If two match, the other is one that the user once specified and has since dropped.
-                let number = match kept.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
+                let number = match previous.min_by_key(|number| !DYNAMIC_PORTS.contains(number)) {
                     Some(number) => number,
                     None if port.published_port != 0 => port.published_port,
-                    None => self.find_free_port(port.protocol, &own)?,
+                    None => self.find_free_port(port.protocol, &claimed)?,
                 };
-                own.insert((port.protocol, number));
+                claimed.insert((port.protocol, number));
                 let owner = self.owners.entry((port.protocol, number)).or_insert_with(|| service_id_and_name(service));
                 if owner.0 != service.id {
                     return Err(format!(
@@ -84,11 +84,12 @@ impl<'a> PortAllocator<'a> {
         Ok(resolved)
     }
 
-    fn find_free_port(&self, protocol: PortProtocol, own: &BTreeSet<Port>) -> Result<u32, String> {
-        // Where a node's own program listens, the service would not be reached on every node.
+    fn find_free_port(&self, protocol: PortProtocol, claimed: &BTreeSet<Port>) -> Result<u32, String> {
+        // Skip ports that a host process listens on: the service would be unreachable on that node.
         let is_listened_at =
             |number| self.view.nodes().values().any(|node| node.has_host_listener_on_port(protocol, number));
-        let is_taken = |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || own.contains(&port);
+        let is_taken =
+            |port| self.owners.contains_key(&port) || self.of_hosts.contains(&port) || claimed.contains(&port);
         let mut range = DYNAMIC_PORTS;
         range
             .find(|number| !is_taken((protocol, *number)) && !is_listened_at(*number))
@@ -108,7 +109,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn no_port_is_given_out_at_which_a_nodes_program_listens() {
+    fn dynamic_port_allocation_skips_ports_with_host_listeners() {
         let listened = vec![ListenedPort { port: 30000, ..ListenedPort::default() }];
         let network_report = Some(NetworkReport { listened, ..NetworkReport::default() });
         let mut view = View::default();
@@ -122,35 +123,35 @@ mod tests {
     }
 
     /// Ports are (published, target).
-    fn service(id: &str, asked: &[(u32, u32)], given: &[(u32, u32)]) -> Service {
+    fn service(id: &str, requested: &[(u32, u32)], allocated: &[(u32, u32)]) -> Service {
         let port = |&(published_port, target_port)| PortConfig { published_port, target_port, ..PortConfig::default() };
-        let endpoint = EndpointSpec { ports: asked.iter().map(port).collect(), ..EndpointSpec::default() };
-        let given = Endpoint { ports: given.iter().map(port).collect(), ..Endpoint::default() };
+        let endpoint = EndpointSpec { ports: requested.iter().map(port).collect(), ..EndpointSpec::default() };
+        let allocated = Endpoint { ports: allocated.iter().map(port).collect(), ..Endpoint::default() };
         let spec = ServiceSpec { endpoint, ..ServiceSpec::default() };
-        Service { id: id.into(), spec, endpoint: Some(given), ..Service::default() }
+        Service { id: id.into(), spec, endpoint: Some(allocated), ..Service::default() }
     }
 
-    fn numbers(asking: &Service, others: &[Service]) -> Vec<u32> {
-        let resolved = PortAllocator::new(&View::default(), others.iter().chain([asking]))
-            .allocate_published_ports(asking)
+    fn numbers(requester: &Service, others: &[Service]) -> Vec<u32> {
+        let resolved = PortAllocator::new(&View::default(), others.iter().chain([requester]))
+            .allocate_published_ports(requester)
             .unwrap();
         resolved.iter().map(|port| port.published_port).collect()
     }
 
     #[test]
-    fn a_service_has_no_number_twice() {
+    fn service_never_gets_same_published_port_twice() {
         let both = [(8080, 80), (0, 80)];
         assert_eq!(numbers(&service("s", &both, &[(8080, 80)]), &[]), [8080, 30000]);
         assert_eq!(numbers(&service("s", &both, &[(8080, 80), (30007, 80)]), &[]), [8080, 30007]);
         assert_eq!(numbers(&service("s", &both, &[(8080, 80), (8080, 80)]), &[]), [8080, 30000]);
         assert_eq!(numbers(&service("s", &[(0, 80)], &[(8080, 80), (30007, 80)]), &[]), [30007]);
-        for given in [&[][..], &[(30000, 80)]] {
-            assert_eq!(numbers(&service("s", &[(0, 80), (30000, 81)], given), &[]), [30001, 30000]);
+        for allocated in [&[][..], &[(30000, 80)]] {
+            assert_eq!(numbers(&service("s", &[(0, 80), (30000, 81)], allocated), &[]), [30001, 30000]);
         }
     }
 
     #[test]
-    fn no_port_is_given_out_that_another_service_has_in_any_way() {
+    fn dynamic_port_allocation_skips_all_ports_of_other_services() {
         let mut of_host = service("host", &[(30002, 80)], &[]);
         of_host.spec.endpoint.ports[0].publish_mode = PublishMode::Host;
         let taken_back = service("back", &[(8080, 80)], &[(30003, 81)]);

@@ -24,18 +24,19 @@ pub(super) fn allocate_new_tasks(
     let mut tasks: Vec<&Task> = view.unassigned_tasks().filter(is_new).collect();
     tasks.sort_by(|a, b| (a.meta.created_at_ns, a.slot, &a.id).cmp(&(b.meta.created_at_ns, b.slot, &b.id)));
     let short = networks_low_on_addresses(&tasks, ingress, spaces);
-    let mut former = Predecessors::new();
+    let mut predecessors = Predecessors::new();
     if !short.is_empty() || tasks.iter().any(|task| !task.status.err.is_empty()) {
-        former = find_slot_predecessors(view, &tasks);
-        // An address that a task gives up goes to the next in its place, however long others have waited.
+        predecessors = find_slot_predecessors(view, &tasks);
+        // An address that a task releases goes to its successor in the slot, however long other tasks have waited.
         tasks.sort_by_cached_key(|task| {
-            let before = former.get(&(task.service_id.clone(), task.task_slot()));
+            let before = predecessors.get(&(task.service_id.clone(), task.task_slot()));
             (before.is_none(), before.is_some_and(|before| !has_task_ended(before)))
         });
     }
     for task in tasks {
-        let before = former.get(&(task.service_id.clone(), task.task_slot())).copied();
-        let before = before.filter(|before| before.networks.iter().any(|own| short.contains(&own.network_id)));
+        let before = predecessors.get(&(task.service_id.clone(), task.task_slot())).copied();
+        let before =
+            before.filter(|before| before.networks.iter().any(|attachment| short.contains(&attachment.network_id)));
         let follows = before.and_then(|before| Some((before, node_for_replacement_task(view, task, before)?)));
         let Some(endpoint) = endpoints.service_endpoint_or_error(view, &task.service_id) else { continue };
         let outcome = endpoint.and_then(|endpoint| {
@@ -69,15 +70,15 @@ fn networks_low_on_addresses(
     ingress: Option<&NetworkId>,
     spaces: &mut AddressSpaces,
 ) -> BTreeSet<NetworkId> {
-    let mut wanted: BTreeMap<&NetworkId, usize> = BTreeMap::new();
+    let mut demand: BTreeMap<&NetworkId, usize> = BTreeMap::new();
     for task in tasks {
         let mesh = ingress.filter(|_| task.endpoint.needs_ingress_network());
         for network in task.spec.networks.iter().map(|network| &network.target).chain(mesh) {
-            *wanted.entry(network).or_default() += 1;
+            *demand.entry(network).or_default() += 1;
         }
     }
-    wanted.retain(|network, count| !spaces.is_node_local(network) && spaces.is_low_on_addresses(network, *count));
-    wanted.into_keys().cloned().collect()
+    demand.retain(|network, count| !spaces.is_node_local(network) && spaces.is_low_on_addresses(network, *count));
+    demand.into_keys().cloned().collect()
 }
 
 /// For each slot, a task that was given addresses: one that still has them, else the last that ran, else the last.
@@ -88,14 +89,14 @@ fn find_slot_predecessors<'a>(view: &'a View, tasks: &[&Task]) -> Predecessors<'
     let services: BTreeSet<_> = tasks.iter().map(|task| &task.service_id).collect();
     let all = services.into_iter().flat_map(|service| view.tasks_of_service(service));
     let rank = |task: &'a Task| (!has_task_ended(task), task.has_started(), task.creation_order_key());
-    let mut former = Predecessors::new();
+    let mut predecessors = Predecessors::new();
     for task in all.map(|task| &**task).filter(|task| !task.networks.is_empty()) {
-        let place = (task.service_id.clone(), task.task_slot());
-        if former.get(&place).copied().is_none_or(|other| rank(other) < rank(task)) {
-            former.insert(place, task);
+        let slot = (task.service_id.clone(), task.task_slot());
+        if predecessors.get(&slot).copied().is_none_or(|other| rank(other) < rank(task)) {
+            predecessors.insert(slot, task);
         }
     }
-    former
+    predecessors
 }
 
 fn has_task_ended(task: &Task) -> bool {
@@ -108,18 +109,18 @@ fn node_for_replacement_task<'a>(view: &'a View, task: &Task, before: &Task) -> 
     let node = view.node_of(before).filter(|_| has_task_ended(before) && !before.has_completed())?;
     let of_volumes = view.services().get(&task.service_id)?.node_holding_slot_volumes(task.slot);
     let rules = constraints::parse_stored_constraints(&task.spec.placement.constraints);
-    let takes = |node: &Node| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-    if takes(node) && of_volumes.is_none_or(|id| id == node.id.as_str()) {
+    let is_eligible = |node: &Node| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
+    if is_eligible(node) && of_volumes.is_none_or(|id| id == node.id.as_str()) {
         return Some(node);
     }
-    // One for which those have no room would hold the address that the balancer of a further node needs.
-    let needs_room = task.spec.resources.reservations != Resources::default()
+    // A task that does not fit on the nodes with load balancers would hold the address that another node's load balancer needs.
+    let needs_capacity = task.spec.resources.reservations != Resources::default()
         || task.spec.placement.max_replicas_per_node > 0
         || task.host_ports().next().is_some();
-    if needs_room || of_volumes.is_some() || !task.node_id.is_empty() {
+    if needs_capacity || of_volumes.is_some() || !task.node_id.is_empty() {
         return None;
     }
-    view.nodes().values().map(|other| &**other).find(|other| before.has_load_balancers_on(other) && takes(other))
+    view.nodes().values().map(|other| &**other).find(|other| before.has_load_balancers_on(other) && is_eligible(other))
 }
 
 /// Allocates all of a task's addresses, or none. `follows` is its predecessor and the node from
@@ -131,20 +132,20 @@ fn allocate_task_addresses(
     ingress: Option<&NetworkId>,
     spaces: &mut AddressSpaces,
 ) -> Result<Vec<NetworkAttachment>, String> {
-    let mut wanted: Vec<(NetworkId, Vec<String>)> = Vec::new();
+    let mut needed: Vec<(NetworkId, Vec<String>)> = Vec::new();
     for network in &task.spec.networks {
-        if !wanted.iter().any(|(id, _)| id == &network.target) {
-            wanted.push((network.target.clone(), network.aliases.clone()));
+        if !needed.iter().any(|(id, _)| id == &network.target) {
+            needed.push((network.target.clone(), network.aliases.clone()));
         }
     }
     if endpoint.needs_ingress_network() {
         let ingress = ingress.ok_or("there is no ingress network: create one to publish ports")?;
-        wanted.push((ingress.clone(), Vec::new()));
+        needed.push((ingress.clone(), Vec::new()));
     }
-    let mut taken: Vec<NetworkAttachment> = Vec::new();
-    for (network_id, aliases) in wanted {
+    let mut allocated: Vec<NetworkAttachment> = Vec::new();
+    for (network_id, aliases) in needed {
         if PREDEFINED_NETWORKS.contains(&network_id.as_str()) {
-            taken.push(NetworkAttachment { network_id, address: String::new(), aliases });
+            allocated.push(NetworkAttachment { network_id, address: String::new(), aliases });
             continue;
         }
         let address = match follows {
@@ -154,14 +155,14 @@ fn allocate_task_addresses(
             _ => spaces.allocate_task_address(&network_id),
         };
         match address {
-            Ok(address) => taken.push(NetworkAttachment { network_id, address, aliases }),
+            Ok(address) => allocated.push(NetworkAttachment { network_id, address, aliases }),
             Err(reason) => {
-                taken.iter().for_each(|t| spaces.free_task_address(&t.network_id, &t.address));
+                allocated.iter().for_each(|t| spaces.free_task_address(&t.network_id, &t.address));
                 return Err(reason);
             }
         }
     }
-    Ok(taken)
+    Ok(allocated)
 }
 
 /// Allocates each standalone container's address: the requested one, or the next free one.

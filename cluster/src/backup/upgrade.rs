@@ -94,13 +94,13 @@ impl UpgradeSnapshots {
     /// Keeps the latest snapshots, and the last one from another release than `release`: a downgrade needs that one,
     /// however often the upgrade was repeated.
     fn prune(&self, earlier: BTreeSet<DateTime>, release: &str) -> Result<(), Error> {
-        let (mut kept, mut has_other_release) = (1, false);
+        let (mut retained, mut has_other_release) = (1, false);
         for time in earlier.into_iter().rev() {
             let content = read(&self.path(time))?;
             let description = content.as_ref().and_then(|content| describe(content, None).ok());
             let is_other_release = description.is_some_and(|description| description.release != release);
-            if content.is_some() && (kept < LATEST_KEPT || is_other_release && !has_other_release) {
-                kept += 1;
+            if content.is_some() && (retained < LATEST_KEPT || is_other_release && !has_other_release) {
+                retained += 1;
                 has_other_release |= is_other_release;
             } else {
                 self.remove(time)?;
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_snapshots_and_one_of_the_previous_release_are_kept_whatever_the_clock_says() {
+    fn upgrade_snapshot_prune_keeps_latest_and_previous_release_despite_clock() {
         let root = tempfile::tempdir().unwrap();
         let snapshots = UpgradeSnapshots::new(root.path());
         let mut previous = snapshot(1000);
@@ -189,8 +189,8 @@ mod tests {
         previous[offset + field.len()] = b'x';
         let contents = [previous.clone(), previous].into_iter().chain([9, 8, 7, 7, 7].map(snapshot));
         let paths: Vec<_> = contents.map(|content| snapshots.add(&content, &KEY, None).unwrap()).collect();
-        let kept: Vec<_> = paths.iter().map(|path| path.exists()).collect();
-        assert_eq!(kept, [false, true, false, false, true, true, true]);
+        let exists: Vec<_> = paths.iter().map(|path| path.exists()).collect();
+        assert_eq!(exists, [false, true, false, false, true, true, true]);
         assert_eq!(fs::read_dir(snapshots.directory()).unwrap().count(), 8);
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct ExternalCaClient {
     /// The client's TLS identity; `None` before it has a certificate.
     pub tls: Option<Arc<Tls>>,
     /// Resolves the CAs' hostnames.
-    pub machine: Arc<dyn Executor>,
+    pub executor: Arc<dyn Executor>,
     pub timing: Timing,
     pub clock: Arc<dyn Clock>,
 }
@@ -193,12 +193,12 @@ impl ExternalCaClient {
     ) -> Result<String, CaError> {
         let mut failures = Vec::new();
         for url in urls {
-            let asked = self
+            let attempt = self
                 .clock
                 .timeout(self.timing.connect_timeout(), self.post_sign_request(url, trusted_pem, request))
                 .await;
-            let answer = asked.unwrap_or_else(|_| Err("no answer in time".to_owned()));
-            match answer.and_then(|signed| check(&signed).map(|()| signed)) {
+            let response = attempt.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+            match response.and_then(|signed| check(&signed).map(|()| signed)) {
                 Ok(signed) => return Ok(signed),
                 Err(reason) => {
                     tracing::warn!(
@@ -219,7 +219,7 @@ impl ExternalCaClient {
         let host = https::host_of(&uri);
         let found: Vec<IpAddr> = match host.parse() {
             Ok(address) => vec![address],
-            Err(_) => self.machine.look_up(host).await.map_err(|error| error.to_string())?,
+            Err(_) => self.executor.look_up(host).await.map_err(|error| error.to_string())?,
         };
         let address = found.first().ok_or_else(|| format!("{host} has no address"))?;
         let tls = transport::external_client_config(self.tls.as_deref(), trusted_pem, &self.clock);
@@ -234,18 +234,19 @@ impl ExternalCaClient {
 
 /// Extracts the certificate from a response.
 fn parse_sign_response(status: StatusCode, body: &[u8]) -> Result<String, String> {
-    let answer = serde_json::from_slice::<SignResponse>(body);
-    let said = |answer: &SignResponse| answer.errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>();
-    match answer {
+    let response = serde_json::from_slice::<SignResponse>(body);
+    let error_messages =
+        |response: &SignResponse| response.errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>();
+    match response {
         Ok(SignResponse { success: true, result: Some(result), .. }) if status == StatusCode::OK => {
             Ok(result.certificate)
         }
-        Ok(answer) if !said(&answer).is_empty() => Err(said(&answer).join(", ")),
+        Ok(response) if !error_messages(&response).is_empty() => Err(error_messages(&response).join(", ")),
         _ => Err(format!("it answered with status {status}, and no certificate")),
     }
 }
 
-/// Compares a certificate (PEM) with what was asked for.
+/// Checks a certificate (PEM) against the request.
 ///
 /// # Errors
 /// How it differs from the request.
@@ -271,11 +272,11 @@ fn verify_signed_certificate(
         return Err("its certificate is for another key".to_owned());
     }
     let names = certificate.subject_alternative_name().ok().flatten();
-    let has = |name: &str| {
-        let known = names.iter().flat_map(|names| &names.value.general_names);
-        known.into_iter().any(|known| matches!(known, GeneralName::DNSName(known) if *known == name))
+    let has_name = |name: &str| {
+        let alt_name = names.iter().flat_map(|names| &names.value.general_names);
+        alt_name.into_iter().any(|alt_name| matches!(alt_name, GeneralName::DNSName(alt_name) if *alt_name == name))
     };
-    if let Some(missing) = super::issue::subject_alt_names(node).iter().find(|name| !has(name)) {
+    if let Some(missing) = super::issue::subject_alt_names(node).iter().find(|name| !has_name(name)) {
         return Err(format!("its certificate lacks the name {missing}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;
@@ -297,43 +298,43 @@ mod tests {
     }
 
     #[test]
-    fn cfssl_is_asked_as_swarmkit_asks_it() {
-        let asked = SignRequest::for_node("csr", &node("n", NodeRole::Manager, "c"));
+    fn cfssl_sign_request_matches_swarmkit() {
+        let request = SignRequest::for_node("csr", &node("n", NodeRole::Manager, "c"));
         let expected = serde_json::json!({
             "hosts": ["n", "swarm-worker", "swarm-manager"],
             "certificate_request": "csr",
             "subject": { "CN": "n", "names": [{ "O": "c", "OU": "swarm-manager" }] },
         });
-        assert_eq!(serde_json::to_value(asked).unwrap(), expected);
+        assert_eq!(serde_json::to_value(request).unwrap(), expected);
     }
 
     #[test]
-    fn only_a_certificate_is_an_answer() {
-        let answer = |status, text: &str| parse_sign_response(status, text.as_bytes());
+    fn cfssl_response_needs_success_status_and_certificate() {
+        let parse = |status, text: &str| parse_sign_response(status, text.as_bytes());
         let signed = r#"{"success":true,"result":{"certificate":"pem"},"errors":[],"messages":[]}"#;
-        assert_eq!(answer(StatusCode::OK, signed), Ok("pem".to_owned()));
+        assert_eq!(parse(StatusCode::OK, signed), Ok("pem".to_owned()));
         let refused = r#"{"success":false,"result":null,"errors":[{"code":5300,"message":"policy"}],"messages":[]}"#;
-        assert_eq!(answer(StatusCode::BAD_REQUEST, refused), Err("policy".to_owned()));
+        assert_eq!(parse(StatusCode::BAD_REQUEST, refused), Err("policy".to_owned()));
         for (status, text) in [(StatusCode::FORBIDDEN, signed), (StatusCode::OK, "{}"), (StatusCode::OK, "<html>")] {
-            assert!(answer(status, text).unwrap_err().starts_with("it answered with status"), "{text}");
+            assert!(parse(status, text).unwrap_err().starts_with("it answered with status"), "{text}");
         }
     }
 
     #[test]
-    fn what_was_not_asked_for_is_not_believed() {
+    fn external_ca_certificate_not_matching_request_is_rejected() {
         let now = SystemTime::now();
         let (root, other) = (new_root(now).unwrap(), new_root(now).unwrap());
-        let (key, stranger) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
-        let own = node("n", NodeRole::Worker, "c");
+        let (key, other_key) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+        let identity = node("n", NodeRole::Worker, "c");
         let sign =
             |root, key: &NodeKey, node: &Caller| sign_node(root, &key.request_pem, node, NODE_VALIDITY, now).unwrap();
         let check = |signed: &str, now| {
-            verify_signed_certificate(signed, root.cert_pem.as_bytes(), &key.request_pem, &own, now)
+            verify_signed_certificate(signed, root.cert_pem.as_bytes(), &key.request_pem, &identity, now)
         };
-        assert_eq!(check(&sign(&root, &key, &own), now), Ok(()));
-        for (signed, words) in [
-            (sign(&other, &key, &own), "is not signed by the swarm's root"),
-            (sign(&root, &stranger, &own), "is for another key"),
+        assert_eq!(check(&sign(&root, &key, &identity), now), Ok(()));
+        for (signed, expected) in [
+            (sign(&other, &key, &identity), "is not signed by the swarm's root"),
+            (sign(&root, &other_key, &identity), "is for another key"),
             (sign(&root, &key, &node("m", NodeRole::Worker, "c")), "is for m"),
             (sign(&root, &key, &node("n", NodeRole::Manager, "c")), "is for n (NODE_ROLE_MANAGER)"),
             (sign(&root, &key, &node("n", NodeRole::Worker, "d")), "of swarm d"),
@@ -341,20 +342,20 @@ mod tests {
             (String::new(), "what is not a certificate"),
         ] {
             let refused = check(&signed, now).unwrap_err();
-            assert!(refused.contains(words), "{refused}");
+            assert!(refused.contains(expected), "{refused}");
         }
         let later = now + NODE_VALIDITY * 2;
-        assert!(check(&sign(&root, &key, &own), later).unwrap_err().contains("not valid for TLS now"));
+        assert!(check(&sign(&root, &key, &identity), later).unwrap_err().contains("not valid for TLS now"));
     }
 
     #[test]
-    fn an_authority_is_for_the_root_that_it_was_named_for() {
+    fn external_ca_applies_only_to_its_configured_root() {
         let now = SystemTime::now();
         let root = || super::super::generate_root_ca(now).unwrap();
         let (present, next) = (root(), root());
-        let named =
+        let external_ca =
             |url: &str, ca_cert: &[u8]| ExternalCa { url: url.into(), ca_cert: ca_cert.to_vec(), ..Default::default() };
-        let external_cas = vec![named("https://a/", b""), named("https://b/", &next.cert_pem)];
+        let external_cas = vec![external_ca("https://a/", b""), external_ca("https://b/", &next.cert_pem)];
         let mut spec = ClusterSpec { external_cas, ..ClusterSpec::default() };
         assert!(external_ca_urls(&spec, &present).is_empty());
         fill_in_ca_certs(&mut spec, &present);
@@ -364,7 +365,9 @@ mod tests {
             (vec!["https://a/"], vec!["https://b/"])
         );
         assert!(spec.external_cas.iter().all(|authority| validate_external_ca(authority).is_ok()));
-        for wrong in [named("http://a/", b""), named("a", b""), named("https://a", b"x"), named("", b"")] {
+        for wrong in
+            [external_ca("http://a/", b""), external_ca("a", b""), external_ca("https://a", b"x"), external_ca("", b"")]
+        {
             assert!(validate_external_ca(&wrong).is_err(), "{wrong:?}");
         }
     }

@@ -59,10 +59,10 @@ pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
 /// # Errors
 /// If either root is invalid, or has a name that cannot be re-encoded exactly.
 pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTime) -> Result<String, CaError> {
-    let given = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
+    let invalid_root = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let error = |source| CaError::Make { what: "the cross-signed certificate", source };
     let (_, next_key) = super::name_and_key(next_pem).ok_or_else(unreadable_root_error)?;
-    let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(given)?;
+    let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(invalid_root)?;
     let key = KeyPair::from_pem(&present.key_pem).map_err(error)?;
     let issuer = Issuer::from_ca_cert_pem(&present.cert_pem, key).map_err(error)?;
     let mut params = CertificateParams::default();
@@ -82,11 +82,11 @@ pub(super) fn cross_sign_root(next_pem: &[u8], present: &RootKey, now: SystemTim
 /// # Errors
 /// As [`cross_sign_root`].
 pub(super) fn create_root_csr(root: &RootKey) -> Result<String, CaError> {
-    let given = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
+    let invalid_root = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let mut params = CertificateParams::default();
     params.distinguished_name = parse_subject_name(root.cert_pem.as_bytes())?;
-    let key = KeyPair::from_pem(&root.key_pem).map_err(given)?;
-    params.serialize_request(&key).and_then(|request| request.pem()).map_err(given)
+    let key = KeyPair::from_pem(&root.key_pem).map_err(invalid_root)?;
+    params.serialize_request(&key).and_then(|request| request.pem()).map_err(invalid_root)
 }
 
 fn unreadable_root_error() -> CaError {
@@ -100,7 +100,7 @@ fn parse_subject_name(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {
         let text = attribute.as_str().map_err(|_| refused())?;
-        // Names are compared byte by byte, and the kind of text is part of them.
+        // Names are compared byte by byte, including their ASN.1 string type.
         let value = match attribute.attr_value().tag() {
             Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| refused())?),
             Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(|_| refused())?),
@@ -154,7 +154,7 @@ pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
 fn random_serial_number() -> SerialNumber {
     let mut bytes = [0; 16];
     rand::rng().fill_bytes(&mut bytes);
-    // Positive, and never shortened.
+    // Make the number positive and without leading zeros, so that its encoding is never shortened.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     SerialNumber::from_slice(&bytes)
 }
@@ -170,7 +170,7 @@ mod tests {
     use crate::transport::{Credentials, parse_certificate_identity};
 
     #[test]
-    fn a_signed_certificate_names_its_node_and_works_for_tls() {
+    fn signed_node_certificate_carries_identity_and_works_for_tls() {
         let clock = AgentEnv::system().clock;
         let now = clock.now();
         let root = new_root(now).unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_is_none_is_refused() {
+    fn malformed_certificate_signing_request_is_rejected() {
         let now = SystemTime::now();
         let root = new_root(now).unwrap();
         let node = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };
@@ -202,26 +202,26 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_could_not_be_used_replaces_none() {
+    fn unusable_issued_certificate_fails_verification() {
         let clock = AgentEnv::system().clock;
         let now = clock.now();
         let (root, key) = (new_root(now).unwrap(), NodeKey::generate().unwrap());
-        let own = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };
+        let identity = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };
         let check = |signer: &RootKey, node: &Caller, at: SystemTime| {
             let chain = sign_node(signer, &key.request_pem, node, NODE_VALIDITY, at).unwrap();
             crate::ca::verify_issued_certificate(
                 root.cert_pem.as_bytes(),
                 chain.as_bytes(),
                 key.key_pem.as_bytes(),
-                &own,
+                &identity,
                 &clock,
             )
             .err()
         };
-        assert!(check(&root, &own, now).is_none());
-        assert!(matches!(check(&root, &own, now + NODE_VALIDITY), Some(CaError::Clock { .. })));
-        let other = Caller { node_id: "n2".into(), ..own.clone() };
+        assert!(check(&root, &identity, now).is_none());
+        assert!(matches!(check(&root, &identity, now + NODE_VALIDITY), Some(CaError::Clock { .. })));
+        let other = Caller { node_id: "n2".into(), ..identity.clone() };
         assert!(matches!(check(&root, &other, now), Some(CaError::NotOurs(_))));
-        assert!(matches!(check(&new_root(now).unwrap(), &own, now), Some(CaError::NotOurs(_))));
+        assert!(matches!(check(&new_root(now).unwrap(), &identity, now), Some(CaError::NotOurs(_))));
     }
 }

@@ -36,15 +36,15 @@ use std::time::Duration;
 
 use skep_common::ErrorKind;
 
-/// How long a node's certificate is valid unless the swarm says otherwise.
+/// The default validity of a node certificate.
 pub const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
-/// The shortest validity that the swarm may ask for.
+/// The shortest validity that a swarm may configure.
 pub(crate) const NODE_VALIDITY_MIN: Duration = Duration::from_secs(3600);
 
-/// Why a certificate could not be made, read or obtained.
+/// Why a certificate could not be created, read or obtained.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// Making a key, a request or a certificate failed.
+    /// Generating a key, a signing request or a certificate failed.
     #[error("cannot create {what}")]
     Make {
         /// The item that could not be generated.
@@ -111,7 +111,7 @@ pub enum CaError {
         /// This node's current time.
         now: String,
     },
-    /// The manager refused.
+    /// The manager rejected the request.
     #[error(transparent)]
     Refused(crate::error::Error),
     /// No manager could be reached.

@@ -67,7 +67,7 @@ pub(crate) fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> 
     }
 }
 
-/// Validates a chain (PEM) that a manager has just issued for `own`, whose key is `key_pem`, so that an unusable one
+/// Validates a chain (PEM) that a manager has just issued for `identity`, whose key is `key_pem`, so that an unusable one
 /// does not replace a working one.
 ///
 /// # Errors
@@ -76,13 +76,13 @@ pub(crate) fn verify_issued_certificate(
     root_pem: &[u8],
     chain_pem: &[u8],
     key_pem: &[u8],
-    own: &Caller,
+    identity: &Caller,
     clock: &Arc<dyn Clock>,
 ) -> Result<(), CaError> {
     check_certificate_valid_now(chain_pem, clock.now())?;
     let refused = |error: WireError| CaError::NotOurs(crate::error::format_error_chain(&error));
     let issued = Credentials::from_pem(root_pem, chain_pem, key_pem, clock).map_err(refused)?.identity;
-    if (&issued.node_id, &issued.cluster_id) != (&own.node_id, &own.cluster_id) {
+    if (&issued.node_id, &issued.cluster_id) != (&identity.node_id, &identity.cluster_id) {
         return Err(CaError::NotOurs(format!(
             "the certificate was issued to node {} of swarm {}",
             issued.node_id, issued.cluster_id
@@ -97,9 +97,9 @@ fn format_rfc3339(time: SystemTime) -> String {
 }
 
 /// When to start renewing a certificate with this validity period.
-pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, chance: &dyn Chance) -> SystemTime {
-    let whole = validity.end.duration_since(validity.start).unwrap_or_default();
-    validity.start + whole.mul_f64(chance.within(0.5..0.8))
+pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, rng: &dyn Chance) -> SystemTime {
+    let lifetime = validity.end.duration_since(validity.start).unwrap_or_default();
+    validity.start + lifetime.mul_f64(rng.within(0.5..0.8))
 }
 
 #[cfg(test)]
@@ -108,7 +108,7 @@ mod tests {
     use crate::env::SystemRng;
 
     #[test]
-    fn a_certificate_of_another_time_is_named_with_both_times() {
+    fn certificate_validity_error_shows_validity_limit_and_current_time() {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         let validity = start..start + Duration::from_secs(3600);
         assert_eq!(validity_error(&validity, start), None);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_falls_between_half_and_four_fifths_of_the_life() {
+    fn certificate_renewal_is_at_50_to_80_percent_of_lifetime() {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
         let validity = start..start + Duration::from_secs(1000);
         for _ in 0..50 {

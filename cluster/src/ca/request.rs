@@ -50,7 +50,7 @@ pub(crate) struct IssuedCertificate {
     pub role: NodeRole,
     /// The certificate chain, PEM.
     pub chain_pem: Vec<u8>,
-    /// The swarm.
+    /// The swarm's ID.
     pub cluster_id: String,
 }
 
@@ -80,9 +80,9 @@ pub(crate) async fn fetch_root_certificate(
 pub(crate) struct JoinParams {
     /// The join token.
     pub token: String,
-    /// The availability that it wants.
+    /// The availability that the node requests.
     pub availability: NodeAvailability,
-    /// Why it could not be a manager, if so.
+    /// Why the node cannot be a manager, if it cannot.
     pub unable_to_manage: String,
 }
 
@@ -105,13 +105,13 @@ pub(crate) async fn request_certificate(
     });
     request.set_timeout(timing.request_timeout() + timing.leader_wait_timeout());
     let call = CaClient::new(channel).issue_certificate(request).await;
-    let answer = call.map_err(|status| to_ca_error(addr, &status))?.into_inner();
-    let role = answer.role();
+    let response = call.map_err(|status| to_ca_error(addr, &status))?.into_inner();
+    let role = response.role();
     Ok(IssuedCertificate {
-        node_id: answer.node_id,
+        node_id: response.node_id,
         role,
-        chain_pem: answer.cert_chain_pem,
-        cluster_id: answer.cluster_id,
+        chain_pem: response.cert_chain_pem,
+        cluster_id: response.cluster_id,
     })
 }
 

@@ -35,18 +35,18 @@ pub(super) fn root_ca_from_key(root: RootKey) -> Result<RootCa, CaError> {
 /// The CA that a user requests: with the supplied root, or a new one. If no key is supplied, an external CA holds it.
 ///
 /// # Errors
-/// If what is given is not one root certificate with its key.
-pub(crate) fn requested_root_ca(asked: &RotateRoot, now: SystemTime) -> Result<RootCa, CaError> {
-    if asked.cert_pem.is_empty() && asked.key_pem.is_empty() {
+/// If the request does not hold exactly one root certificate with its key.
+pub(crate) fn requested_root_ca(request: &RotateRoot, now: SystemTime) -> Result<RootCa, CaError> {
+    if request.cert_pem.is_empty() && request.key_pem.is_empty() {
         return root_ca_from_key(new_root(now)?);
     }
-    let text = |pem: &[u8], what: &str| {
-        let text = String::from_utf8(pem.to_vec()).map_err(|_| CaError::GivenRoot(format!("{what} is not PEM")))?;
+    let text = |pem: &[u8], label: &str| {
+        let text = String::from_utf8(pem.to_vec()).map_err(|_| CaError::GivenRoot(format!("{label} is not PEM")))?;
         let text = text.trim();
         Ok::<_, CaError>(if text.is_empty() { String::new() } else { format!("{text}\n") })
     };
     let root =
-        RootKey { cert_pem: text(&asked.cert_pem, "the certificate")?, key_pem: text(&asked.key_pem, "the key")? };
+        RootKey { cert_pem: text(&request.cert_pem, "the certificate")?, key_pem: text(&request.key_pem, "the key")? };
     match CertificateDer::pem_slice_iter(root.cert_pem.as_bytes()).filter(Result::is_ok).count() {
         1 => root_ca_from_key(root),
         count => Err(CaError::GivenRoot(format!("there has to be one certificate in the file, not {count}"))),
@@ -86,10 +86,10 @@ pub(crate) async fn request_external_signatures(
     };
     let is_another = present.cert_digest != next.cert_digest;
     let next = match present.key_pem.is_empty() && is_another {
-        // Docker's words.
+        // The message matches Docker's.
         true if next.key_pem.is_empty() => {
-            let words = "rotating from one external CA to a different external CA is not supported";
-            return Err(CaError::GivenRoot(words.into()));
+            let message = "rotating from one external CA to a different external CA is not supported";
+            return Err(CaError::GivenRoot(message.into()));
         }
         true => {
             let (urls, outside) = (external_ca_urls(&cluster.spec, present), outside.ok_or(CaError::NoSigner)?);
@@ -121,7 +121,7 @@ pub(crate) fn start_rotation(
     } else {
         let cross_signed = match &certified.next {
             _ if !present.key_pem.is_empty() => cross_sign_root(&next.cert_pem, &to_root_key(&present)?, now)?,
-            Some((by, signed)) if *by == present.cert_digest => signed.clone(),
+            Some((signer, signed)) if *signer == present.cert_digest => signed.clone(),
             _ => return Err(CaError::NoSigner),
         };
         present.with_next_root(next, cross_signed.into_bytes())
@@ -183,20 +183,20 @@ fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
 /// Which of the roots in `root_pem` signed the certificate in `chain_pem`, and which are trusted.
 ///
 /// # Errors
-/// If one of them cannot be read.
+/// If a certificate cannot be parsed.
 pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthority, CaError> {
-    let begin = super::certificate_validity_period(chain_pem)?.start;
-    let mut standing = NodeAuthority::default();
+    let valid_from = super::certificate_validity_period(chain_pem)?.start;
+    let mut status = NodeAuthority::default();
     for root in CertificateDer::pem_slice_iter(root_pem) {
         let root = root.map_err(|_| CaError::Malformed { what: "the root certificate" })?;
         let digest = super::token::digest_of_der(&root);
-        // Directly: the cross-signed certificate that comes with it would have the present root vouch for it, too.
-        if transport::is_signed_by(&root, chain_pem, begin)? {
-            standing.signer.clone_from(&digest);
+        // Check for a direct signature: through the cross-signed certificate in the chain, the current root would verify it too.
+        if transport::is_signed_by(&root, chain_pem, valid_from)? {
+            status.signer.clone_from(&digest);
         }
-        standing.trusted.push(digest);
+        status.trusted.push(digest);
     }
-    Ok(standing)
+    Ok(status)
 }
 
 /// The subject and public key (DER) of a root certificate (PEM), which Docker reports as a certificate's issuer.
@@ -229,8 +229,8 @@ impl Reconciler for RootRotationReconciler {
         let Some(cluster) = view.cluster() else { return decision };
         let Some(root) = &cluster.root_ca else { return decision };
         let Some(next) = root.next() else { return decision };
-        let wanted = root.desired_node_authority();
-        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.has_reported_authority(&wanted));
+        let desired = root.desired_node_authority();
+        let missing = view.nodes().values().filter(|node| !node.has_left() && !node.has_reported_authority(&desired));
         match missing.map(|node| node_rotation_deadline_ns(cluster, node)).max() {
             Some(i64::MAX) => {}
             Some(until_ns) if until_ns > now_ns => decision.schedule_wakeup(until_ns),
@@ -256,15 +256,15 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn a_rotation_that_began_in_the_future_continues_when_the_clock_is_corrected() {
+    fn ca_rotation_started_with_future_clock_continues_after_correction() {
         let now = SystemTime::now();
         let future = now + super::super::NODE_VALIDITY;
         let next = requested_root_ca(&RotateRoot::default(), future).unwrap();
-        let both = start_rotation(made(), next, &ExternalSignatures::default(), future).unwrap();
+        let both = start_rotation(new_root_ca(), next, &ExternalSignatures::default(), future).unwrap();
         verify_rotation(&both, &ExternalSignatures::default(), now).unwrap();
     }
 
-    fn made() -> RootCa {
+    fn new_root_ca() -> RootCa {
         requested_root_ca(&RotateRoot::default(), SystemTime::now()).unwrap()
     }
 
@@ -281,9 +281,9 @@ mod tests {
     }
 
     #[test]
-    fn everybody_believes_everybody_during_a_rotation() {
+    fn nodes_trust_each_other_during_ca_rotation() {
         let now = SystemTime::now();
-        let (first, next) = (made(), made());
+        let (first, next) = (new_root_ca(), new_root_ca());
         let before = certificate(&first);
         let both = start_rotation(first.clone(), next.clone(), &ExternalSignatures::default(), now).unwrap();
         let during = certificate(&both);
@@ -301,8 +301,8 @@ mod tests {
         assert_eq!(node_trust_status(&next.cert_pem, during.as_bytes()).unwrap(), next.desired_node_authority());
         assert_eq!(node_trust_status(&first.cert_pem, during.as_bytes()).unwrap().signer, "", "not known here yet");
 
-        // Another one before the first has ended, and back again.
-        let third = made();
+        // Start a second rotation before the first has finished, then rotate back.
+        let third = new_root_ca();
         let other = start_rotation(both.clone(), third.clone(), &ExternalSignatures::default(), now).unwrap();
         assert_eq!(other.next().unwrap(), &third);
         assert!(trusts(&first.cert_pem, &certificate(&other)));
@@ -310,35 +310,35 @@ mod tests {
     }
 
     #[test]
-    fn a_root_that_is_given_is_tried_out() {
+    fn user_supplied_root_ca_is_validated() {
         let now = SystemTime::now();
-        let (present, given, other) = (made(), made(), made());
-        let asked = |cert_pem: &[u8], key_pem: &[u8]| {
-            let asked = RotateRoot { cert_pem: cert_pem.to_vec(), key_pem: key_pem.to_vec() };
-            requested_root_ca(&asked, now)
+        let (present, supplied, other) = (new_root_ca(), new_root_ca(), new_root_ca());
+        let rotate = |cert_pem: &[u8], key_pem: &[u8]| {
+            let rotate = RotateRoot { cert_pem: cert_pem.to_vec(), key_pem: key_pem.to_vec() };
+            requested_root_ca(&rotate, now)
                 .and_then(|next| start_rotation(present.clone(), next, &ExternalSignatures::default(), now))
         };
-        let taken = asked(given.cert_pem.trim_ascii(), &given.key_pem).unwrap();
-        assert_eq!(taken.next().unwrap().cert_digest, given.cert_digest);
-        let two = [given.cert_pem.as_slice(), &other.cert_pem].concat();
-        let leaf = certificate(&given);
+        let accepted = rotate(supplied.cert_pem.trim_ascii(), &supplied.key_pem).unwrap();
+        assert_eq!(accepted.next().unwrap().cert_digest, supplied.cert_digest);
+        let two = [supplied.cert_pem.as_slice(), &other.cert_pem].concat();
+        let leaf = certificate(&supplied);
         let wrong: [(&[u8], &[u8]); 6] = [
-            (&given.cert_pem, &other.key_pem),
-            (&given.cert_pem, b""),
-            (b"", &given.key_pem),
-            (&two, &given.key_pem),
-            (leaf.as_bytes(), &given.key_pem),
+            (&supplied.cert_pem, &other.key_pem),
+            (&supplied.cert_pem, b""),
+            (b"", &supplied.key_pem),
+            (&two, &supplied.key_pem),
+            (leaf.as_bytes(), &supplied.key_pem),
             (b"\xff", b"\xff"),
         ];
         for (certificate, key) in wrong {
-            let refused = asked(certificate, key).unwrap_err();
+            let refused = rotate(certificate, key).unwrap_err();
             assert!(matches!(refused, CaError::GivenRoot(_)), "{refused:?}");
         }
     }
 
     #[test]
-    fn the_former_root_goes_when_the_last_node_has_followed() {
-        let (first, next) = (made(), made());
+    fn old_root_ca_is_dropped_once_all_nodes_have_rotated() {
+        let (first, next) = (new_root_ca(), new_root_ca());
         let both =
             start_rotation(first.clone(), next.clone(), &ExternalSignatures::default(), SystemTime::now()).unwrap();
         let node = |id: &str, authority| Node { id: id.into(), authority, ..Node::default() };
@@ -365,8 +365,9 @@ mod tests {
     }
 
     #[test]
-    fn who_is_away_is_waited_for_until_its_certificate_has_expired() {
-        let both = start_rotation(made(), made(), &ExternalSignatures::default(), SystemTime::now()).unwrap();
+    fn ca_rotation_waits_for_down_node_until_its_certificate_expires() {
+        let both =
+            start_rotation(new_root_ca(), new_root_ca(), &ExternalSignatures::default(), SystemTime::now()).unwrap();
         let cluster = Cluster { id: "c".into(), root_ca: Some(both), ..Cluster::default() };
         let valid_ns = nanoseconds(crate::ca::longest_certificate_validity(&cluster));
         let decide = |state, since_ns, now_ns| {

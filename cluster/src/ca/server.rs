@@ -25,22 +25,22 @@ const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Attempts to admit a node when concurrent writes conflict.
 const ATTEMPTS: usize = 20;
 
-/// The service `Ca`.
+/// The `Ca` gRPC service.
 pub(crate) struct CaService {
     store: Arc<dyn Store>,
-    surroundings: AgentEnv,
+    env: AgentEnv,
     root: Vec<u8>,
     outside: Option<ExternalCaClient>,
     recent: Mutex<VecDeque<Instant>>,
-    complaints: LogThrottle,
+    log_throttle: LogThrottle,
 }
 
 impl CaService {
     /// Issues with the root key in `store`. `root` (PEM) is what this manager trusts; it is served while the store is
     /// still empty.
-    pub(crate) fn new(store: Arc<dyn Store>, surroundings: AgentEnv, root: Vec<u8>) -> Self {
-        let complaints = LogThrottle::new(surroundings.clock.clone());
-        Self { store, surroundings, root, outside: None, recent: Mutex::default(), complaints }
+    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, root: Vec<u8>) -> Self {
+        let log_throttle = LogThrottle::new(env.clock.clone());
+        Self { store, env, root, outside: None, recent: Mutex::default(), log_throttle }
     }
 
     /// Sets the client for external CAs.
@@ -54,7 +54,7 @@ impl CaService {
 
     fn check_join_rate(&self) -> Result<(), Status> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = self.surroundings.clock.instant();
+        let now = self.env.clock.instant();
         while recent.front().is_some_and(|at| now.saturating_duration_since(*at) > RATE_WINDOW) {
             recent.pop_front();
         }
@@ -73,7 +73,7 @@ impl CaService {
         csr: &str,
         peer: Option<Peer>,
     ) -> Result<(Caller, String), Status> {
-        let clock = &self.surroundings.clock;
+        let clock = &self.env.clock;
         let mut is_counted = false;
         for _ in 0..ATTEMPTS {
             let cluster = self.cluster_or_unavailable()?;
@@ -86,7 +86,7 @@ impl CaService {
                 self.check_join_rate()?;
             }
             let node = Caller {
-                node_id: self.surroundings.chance.id().into(),
+                node_id: self.env.chance.id().into(),
                 role: entry.role,
                 cluster_id: cluster.id.to_string(),
                 addr: peer.as_ref().filter(|peer| peer.caller.is_none()).and_then(|peer| peer.addr),
@@ -105,16 +105,16 @@ impl CaService {
     }
 
     async fn sign_node_csr(&self, cluster: &Cluster, csr: &str, node: &Caller) -> Result<String, Status> {
-        let signed = sign_node_csr(cluster, csr, node, self.outside.as_ref(), self.surroundings.clock.now()).await;
-        // Another manager would not do better: it is the leader that signs.
+        let signed = sign_node_csr(cluster, csr, node, self.outside.as_ref(), self.env.clock.now()).await;
+        // Retrying on another manager would not help, because only the leader signs.
         signed.map_err(|error| status_with_kind(Code::Internal, error.kind(), format_error_chain(&error)))
     }
 
     fn reject_join(&self, error: &CaError, peer: &Option<Peer>) -> Status {
         let (addr, reason) = (peer.as_ref().and_then(|peer| peer.addr), error.to_string());
-        if let Some(unsaid) = self.complaints.should_log(addr, &reason) {
+        if let Some(suppressed) = self.log_throttle.should_log(addr, &reason) {
             let from = addr.map(|addr| addr.to_string());
-            tracing::warn!(from, reason, unsaid, "rejected a node's join request");
+            tracing::warn!(from, reason, unsaid = suppressed, "rejected a node's join request");
         }
         Status::invalid_argument(reason)
     }
@@ -132,7 +132,7 @@ impl Ca for CaService {
     async fn get_root_ca(&self, _request: Request<GetRootCaRequest>) -> Result<Response<GetRootCaResponse>, Status> {
         let view = self.store.view();
         let root = view.cluster().and_then(|cluster| cluster.root_ca.as_ref());
-        // The one in the join tokens.
+        // The root certificate whose digest is in the join tokens.
         Ok(Response::new(GetRootCaResponse {
             cert_pem: root.map_or_else(|| self.root.clone(), |r| r.cert_pem.clone()),
         }))
@@ -148,7 +148,7 @@ impl Ca for CaService {
         let cluster = self.cluster_or_unavailable()?;
         let csr = std::str::from_utf8(&request.csr_pem)
             .map_err(|_| Status::invalid_argument("the certificate request is not PEM"))?;
-        // Before a node object is made for it.
+        // Validate the CSR before creating a node object for it.
         rcgen::CertificateSigningRequestParams::from_pem(csr)
             .map_err(|error| Status::invalid_argument(format!("the certificate request is not valid: {error}")))?;
         let (node, chain) = match caller {
@@ -169,7 +169,7 @@ impl Ca for CaService {
     }
 }
 
-/// A node as it is before it first reports.
+/// A node's initial state, before its first report.
 pub(crate) fn new_node(node: &Caller, availability: NodeAvailability) -> Node {
     Node {
         id: node.node_id.as_str().into(),
@@ -221,11 +221,11 @@ pub(crate) async fn self_issue_certificate(
     if !is_manager || cluster.blacklisted_nodes.contains_key(node_id) {
         return Err(refused("this node is not a manager according to its copy of the swarm's state"));
     }
-    let own =
+    let identity =
         Caller { node_id: node_id.into(), role: NodeRole::Manager, cluster_id: cluster.id.to_string(), addr: None };
     let key = NodeKey::generate()?;
     let has_key = cluster.root_ca.as_ref().is_some_and(|root| !root.signer().key_pem.is_empty());
-    let chain = sign_node_csr(cluster, &key.request_pem, &own, Some(outside).filter(|_| !has_key), now).await?;
+    let chain = sign_node_csr(cluster, &key.request_pem, &identity, Some(outside).filter(|_| !has_key), now).await?;
     Ok((key, chain.into_bytes()))
 }
 
@@ -276,10 +276,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_manager_of_the_state_that_it_holds_signs_for_itself() {
+    async fn only_manager_in_stored_state_can_self_issue_certificate() {
         let clock = AgentEnv::system().clock;
-        let machine = Arc::new(crate::sim::Machine::new("m"));
-        let outside = ExternalCaClient { tls: None, machine, timing: crate::timing::Timing::default(), clock };
+        let host = Arc::new(crate::sim::Machine::new("m"));
+        let outside = ExternalCaClient { tls: None, executor: host, timing: crate::timing::Timing::default(), clock };
         let now = SystemTime::now() + Duration::from_secs(1 << 30);
         let (_, chain) = self_issue_certificate(&view(NodeRole::Manager, false), "n", &outside, now).await.unwrap();
         assert!(certificate_validity_period(&chain).unwrap().contains(&now));

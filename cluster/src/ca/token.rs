@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_survive_the_way_through_text_and_malformed_ones_do_not() {
+    fn join_token_round_trips_and_malformed_tokens_are_rejected() {
         let token = JoinToken { digest: encode_base36(&[7; 32], DIGEST_LENGTH), secret: generate_token_secret() };
         let text = token.to_string();
         assert_eq!(JoinToken::parse(&text).unwrap(), token);

@@ -18,14 +18,14 @@ pub(super) struct Admission {
 /// # Errors
 /// If no token matches, or the matching one is expired or used up.
 pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -> Result<Admission, CaError> {
-    let given = JoinToken::parse(token)?;
+    let presented = JoinToken::parse(token)?;
     let tokens = cluster.root_ca.as_ref().and_then(|root| root.join_tokens.clone()).unwrap_or_default();
     let (worker, manager) =
-        (given.equals_in_constant_time(&tokens.worker), given.equals_in_constant_time(&tokens.manager));
+        (presented.equals_in_constant_time(&tokens.worker), presented.equals_in_constant_time(&tokens.manager));
     let limited = cluster.limited_tokens.iter().enumerate();
     let limited = limited.fold(
         None,
-        |found, (at, limited)| if given.equals_in_constant_time(&limited.token) { Some(at) } else { found },
+        |found, (at, limited)| if presented.equals_in_constant_time(&limited.token) { Some(at) } else { found },
     );
     if worker || manager {
         let role = if manager { NodeRole::Manager } else { NodeRole::Worker };
@@ -38,8 +38,8 @@ pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -
         return Err(CaError::TokenExpired);
     }
     let role = limited.role();
-    let Some(left) = &mut limited.uses_left else { return Ok(Admission { role, spent: None }) };
-    *left = left.checked_sub(1).ok_or(CaError::TokenUsedUp)?;
+    let Some(remaining) = &mut limited.uses_left else { return Ok(Admission { role, spent: None }) };
+    *remaining = remaining.checked_sub(1).ok_or(CaError::TokenUsedUp)?;
     Ok(Admission { role, spent: Some(spent) })
 }
 
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lets_in_whom_it_names_and_until_its_limit() {
+    fn join_token_grants_its_role_until_expired_or_used_up() {
         let join_tokens = JoinTokens { worker: token(), manager: token() };
         let limited = |expires_at_ns, uses_left, role: NodeRole| LimitedToken {
             token: token(),
@@ -95,11 +95,11 @@ mod tests {
         );
         assert!(matches!(role(&cluster, &timed, 10), Err(CaError::TokenExpired)));
         assert!(matches!(role(&cluster, &both, 10), Err(CaError::TokenExpired)));
-        for left in [1, 0] {
-            let taken = validate_join_token(&cluster, &counted, 1 << 60).unwrap();
-            assert_eq!(taken.role, NodeRole::Manager);
-            cluster = taken.spent.unwrap();
-            assert_eq!(cluster.limited_tokens[1].uses_left, Some(left));
+        for remaining in [1, 0] {
+            let admission = validate_join_token(&cluster, &counted, 1 << 60).unwrap();
+            assert_eq!(admission.role, NodeRole::Manager);
+            cluster = admission.spent.unwrap();
+            assert_eq!(cluster.limited_tokens[1].uses_left, Some(remaining));
         }
         assert!(matches!(role(&cluster, &counted, 0), Err(CaError::TokenUsedUp)));
         assert!(

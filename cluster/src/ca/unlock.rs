@@ -23,7 +23,7 @@ impl UnlockKey {
         Self(bytes)
     }
 
-    /// Reads what [`fmt::Display`] writes.
+    /// Parses the output of [`fmt::Display`].
     ///
     /// # Errors
     /// If it is not an unlock key.
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_as_it_is_written() {
+    fn unlock_key_round_trips_and_malformed_keys_are_rejected() {
         let key = UnlockKey::generate();
         let text = key.to_string();
         assert_eq!(text.len(), PREFIX.len() + 43);

@@ -8,7 +8,7 @@ use crate::api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginP
 /// One attempt to save a set of snapshots.
 #[derive(Debug, Clone, Copy)]
 pub struct BackupRequest<'a> {
-    /// Who saves them.
+    /// The writer of the backup.
     pub writer: &'a BackupWriter,
     /// Its schedule is empty for a backup on request.
     pub policy: &'a BackupPolicy,

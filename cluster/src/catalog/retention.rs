@@ -28,8 +28,8 @@ impl BackupRequest<'_> {
         let mut candidates = Vec::new();
         for newest in saved.iter().map(Snapshot::parse) {
             let governed = self.governed(entries, &newest);
-            let kept = self.kept(&governed, is_good)?;
-            candidates.extend(governed.into_iter().filter(|it| !kept.contains(it.entry.id.as_str())));
+            let retained = self.retained_ids(&governed, is_good)?;
+            candidates.extend(governed.into_iter().filter(|it| !retained.contains(it.entry.id.as_str())));
         }
         let ids: BTreeSet<_> = candidates.iter().map(|snapshot| &snapshot.entry.id).collect();
         candidates.retain(|snapshot| sets.entries(snapshot).iter().all(|entry| ids.contains(&entry.id)));
@@ -66,7 +66,7 @@ impl BackupRequest<'_> {
     }
 
     /// What any policy keeps. Each judges its snapshots, and those of schedules that no longer exist.
-    fn kept<'a>(
+    fn retained_ids<'a>(
         &self,
         governed: &[Snapshot<'a>],
         is_good: impl Fn(&Snapshot<'a>) -> bool,
@@ -75,15 +75,15 @@ impl BackupRequest<'_> {
         let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
         // An empty volume may only lack its disk, so the last snapshot with content stays.
         let last_with_content = governed.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_good(snapshot));
-        let mut kept = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
+        let mut retained = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
         for (key, policy) in &policies {
             let mut judged = Vec::from_iter(governed.iter().filter(|it| it.value("policy") == key || is_orphan(it)));
             // A bad set stays as long as a good one would, but takes the place of none.
-            kept.extend(kept_by_policy(&judged, policy)?);
+            retained.extend(kept_by_policy(&judged, policy)?);
             judged.retain(|snapshot| is_good(snapshot));
-            kept.extend(kept_by_policy(&judged, policy)?);
+            retained.extend(kept_by_policy(&judged, policy)?);
         }
-        Ok(kept)
+        Ok(retained)
     }
 }
 
@@ -94,7 +94,7 @@ fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Res
     let Some(keep) = policy.keep.filter(|keep| *keep != BackupRetention::default()) else {
         return Ok(snapshots.iter().map(id).collect());
     };
-    let mut kept = Vec::from_iter(snapshots.iter().rev().take(keep.last.max(1) as usize).map(id));
+    let mut retained = Vec::from_iter(snapshots.iter().rev().take(keep.last.max(1) as usize).map(id));
     let periods = [
         (keep.hourly, "%F %H%z"),
         (keep.daily, "%F"),
@@ -103,18 +103,18 @@ fn kept_by_policy<'a>(snapshots: &[&Snapshot<'a>], policy: &BackupPolicy) -> Res
         (keep.yearly, "%Y"),
     ];
     if periods.iter().all(|(count, _)| *count == 0) {
-        return Ok(kept);
+        return Ok(retained);
     }
     let zone = load_zone(&policy.time_zone)?;
     let believed = believed_dates(snapshots);
     let judged: BTreeSet<_> = believed.iter().flatten().map(id).collect();
-    kept.extend(snapshots.iter().map(id).filter(|id| !judged.contains(id)));
+    retained.extend(snapshots.iter().map(id).filter(|id| !judged.contains(id)));
     for (newest_first, (count, format)) in believed.iter().cartesian_product(periods) {
         let period = |snapshot: &&&Snapshot<'_>| snapshot.time().to_zoned(zone.clone()).strftime(format).to_string();
         // As in restic, a count that is not used up also keeps the oldest snapshot.
-        kept.extend(newest_first.iter().unique_by(period).chain(newest_first.last()).take(count as usize).map(id));
+        retained.extend(newest_first.iter().unique_by(period).chain(newest_first.last()).take(count as usize).map(id));
     }
-    Ok(kept)
+    Ok(retained)
 }
 
 /// The snapshots that are not dated after a later one, and those not dated before an earlier one; each newest first.

@@ -175,20 +175,20 @@ fn a_drill_keeps_apart_and_a_replacement_takes_over() {
     for volume in ["data", ""] {
         let (mut repository, mut production) =
             (Repository::default(), Host::with_volumes("production", "a", &[volume]));
-        let stranger = RestoreQuery { volume, ..RestoreQuery::default() };
+        let anonymous_query = RestoreQuery { volume, ..RestoreQuery::default() };
         let first = repository.back_up(&mut production);
         let [mut drill, mut replacement] =
             [("drill", true), ("next", false)].map(|it| production.restored_swarm(it.0, it.1));
         repository.restore(&mut drill, "");
         let drilled = repository.back_up(&mut drill);
-        assert_eq!([production.query(""), stranger].map(|query| repository.choose(query)), [first.as_str(); 2]);
+        assert_eq!([production.query(""), anonymous_query].map(|query| repository.choose(query)), [first.as_str(); 2]);
         repository.back_up(&mut production);
         assert_eq!(repository.choose(drill.query("")), drilled);
 
         repository.restore(&mut replacement, "");
         replacement.policy = keep_last(2, "");
         let taken_over = repository.back_up(&mut replacement);
-        assert_eq!(repository.choose(stranger), taken_over);
+        assert_eq!(repository.choose(anonymous_query), taken_over);
         let last = repository.back_up(&mut replacement);
         assert_eq!(repository.ids(), [drilled, taken_over, last]);
     }
@@ -278,7 +278,7 @@ fn a_vanished_snapshot_is_not_skipped_in_silence() {
 }
 
 #[test]
-fn policies_do_not_remove_what_another_keeps() {
+fn backup_policy_does_not_expire_snapshots_retained_by_another_policy() {
     let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
     let mut run = |schedule, other| {
         (host.policy, host.other_policies) = (keep_last(1, schedule), vec![keep_last(1, other)]);
@@ -295,7 +295,7 @@ fn policies_do_not_remove_what_another_keeps() {
 
 #[test]
 fn periods_are_counted_in_the_time_zone_of_the_policy() {
-    for (zone, kept) in [("", 1), ("Europe/Berlin", 0)] {
+    for (zone, retained_index) in [("", 1), ("Europe/Berlin", 0)] {
         let (mut repository, mut host) = (Repository::default(), Host::new("host", "a"));
         host.policy.keep = Some(BackupRetention { monthly: 2, ..BackupRetention::default() });
         host.policy.time_zone = zone.to_owned();
@@ -303,7 +303,7 @@ fn periods_are_counted_in_the_time_zone_of_the_policy() {
             repository.now_ns = day * DAY_NS - 1800 * SECOND_NS;
             repository.back_up(&mut host)
         });
-        assert_eq!(repository.ids(), [&ids[kept], &ids[2]]);
+        assert_eq!(repository.ids(), [&ids[retained_index], &ids[2]]);
     }
 }
 
@@ -350,23 +350,23 @@ fn snapshots_of_0_2_0_stay_and_are_chosen_only_if_unambiguous() {
     repository.now_ns = 2 * DAY_NS;
     let new = repository.back_up(&mut host);
     assert!(!repository.entries[1].tags.contains(&"manual".to_owned()), "the retention of 0.2.0 would match");
-    let stranger = RestoreQuery { volume: "data", ..RestoreQuery::default() };
-    assert_eq!(repository.choose(stranger), new);
+    let anonymous_query = RestoreQuery { volume: "data", ..RestoreQuery::default() };
+    assert_eq!(repository.choose(anonymous_query), new);
     let current = Some(&DataIdentity { id: "namesake".to_owned(), predates_ids: true, ..DataIdentity::default() });
-    assert!(repository.choose(RestoreQuery { current, ..stranger }).contains("several origins"));
+    assert!(repository.choose(RestoreQuery { current, ..anonymous_query }).contains("several origins"));
     assert_eq!(repository.choose(host.query("1970-01-02")), old);
     repository.restore(&mut host, &old);
     assert_eq!(repository.choose(host.query("")), new);
 
     repository.entries.pop();
     repository.add_legacy("node2", "slot-2");
-    assert!(repository.choose(stranger).contains("several origins"));
-    assert_eq!(repository.choose(RestoreQuery { series: "slot-1", ..stranger }), old);
+    assert!(repository.choose(anonymous_query).contains("several origins"));
+    assert_eq!(repository.choose(RestoreQuery { series: "slot-1", ..anonymous_query }), old);
     repository.add_legacy("node3", "slot-1");
-    assert!(repository.choose(RestoreQuery { series: "slot-1", ..stranger }).contains("several origins"));
-    assert_eq!(repository.choose(RestoreQuery { host: "node1", ..stranger }), old);
+    assert!(repository.choose(RestoreQuery { series: "slot-1", ..anonymous_query }).contains("several origins"));
+    assert_eq!(repository.choose(RestoreQuery { host: "node1", ..anonymous_query }), old);
     repository.add_legacy("node1", "slot-1");
-    assert!(repository.choose(RestoreQuery { host: "node1", ..stranger }).contains("in the future"));
+    assert!(repository.choose(RestoreQuery { host: "node1", ..anonymous_query }).contains("in the future"));
 }
 
 #[test]

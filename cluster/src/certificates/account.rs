@@ -17,7 +17,7 @@ const ACCOUNT_AGE_MIN: Duration = Duration::from_mins(30);
 impl Driver {
     /// The stored account, which is registered first if there is none.
     pub(super) async fn account(&self, settings: &AcmeSettings) -> Result<AcmeAccount, Interrupted> {
-        let began = self.env.clock.instant();
+        let started = self.env.clock.instant();
         let mut last_failure = self.registration.lock().await;
         let stored = self.stored_account(settings);
         if !stored.account_url.is_empty() {
@@ -25,7 +25,7 @@ impl Driver {
         }
         let binding = configured_binding(&self.store.view()).map_err(Failure::refused)?;
         let failure = |error| Failure::registration(error, binding.is_some());
-        if let Some((_, error)) = last_failure.as_ref().filter(|(failed, _)| *failed > began) {
+        if let Some((_, error)) = last_failure.as_ref().filter(|(failed, _)| *failed > started) {
             return Err(failure(error.clone()).into());
         }
         let created = self.register(&settings.server, &settings.email, binding.as_ref()).await;

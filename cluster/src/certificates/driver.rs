@@ -136,7 +136,7 @@ impl Driver {
     fn start_jobs<'a>(&'a self, running: &mut Running<'a>, plan: Plan, view: &Arc<View>) {
         let corrections = Vec::from_iter(correct_future_dates(view, self.env.clock.now_ns()).take(BATCH_SIZE));
         if !corrections.is_empty() {
-            // Any other write would date the object anew, and so hide its wrong deadlines.
+            // Any other write would refresh the object's timestamp, and so hide its wrong deadlines.
             running.retain(|key, _| *key == JobKey::CorrectDates);
             running.entry(JobKey::CorrectDates).or_insert_with(|| self.commit(corrections).boxed());
             return;

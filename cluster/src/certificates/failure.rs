@@ -215,8 +215,8 @@ pub(super) fn challenge_name(kind: ChallengeKind) -> &'static str {
 
 /// Outside text as one short line, without control or formatting characters.
 pub(super) fn printable(text: &str) -> String {
-    let words = text.split(|c: char| !c.is_ascii_graphic() && !c.is_alphanumeric());
-    let mut line = words.filter(|word| !word.is_empty()).join(" ");
+    let tokens = text.split(|c: char| !c.is_ascii_graphic() && !c.is_alphanumeric());
+    let mut line = tokens.filter(|token| !token.is_empty()).join(" ");
     if let Some((end, _)) = line.char_indices().nth(QUOTED_CHARS_MAX) {
         line.replace_range(end.., "...");
     }

@@ -26,7 +26,7 @@ pub(super) enum AcmeJob {
     CheckRenewal(String),
 }
 
-/// What is due. The most urgent comes first.
+/// The certificate work that is due, most urgent first.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// Hosts that need a certificate of the internal CA.
@@ -76,7 +76,7 @@ impl Plan {
             .then(|| AcmeJob::CheckRenewal(record.id.clone()))
     }
 
-    /// Plans the removal of what is of no more use. `ordering` are the hosts that need an order.
+    /// Plans the removal of obsolete objects. `ordering` lists the hosts that need an order.
     fn clean_up(&mut self, view: &View, hosts: &BTreeMap<String, Tls>, ordering: &BTreeSet<&String>, now_ns: i64) {
         let records = view.route_certificates();
         for (host, record) in records {

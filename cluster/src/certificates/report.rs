@@ -25,7 +25,7 @@ const SHORT_DELAY_SECONDS: i64 = 10;
 pub(crate) struct CertificateStatus {
     /// 0 without a certificate.
     pub expires_at_ns: i64,
-    /// What is wrong and what to do. Empty during a first attempt.
+    /// The problem and its remedy. Empty during a first attempt.
     pub error: String,
 }
 
@@ -81,14 +81,16 @@ fn acme_problem(view: &View, host: &str, wildcard: Option<String>, beyond_ns: i6
         let backoff = view.route_certificates().get(host)?.backoff.as_ref();
         describe_backoff(backoff.filter(|it| it.next_attempt_at_ns > beyond_ns), &settings.id, now_ns)
     };
-    let (record, own) = (view.route_certificates().get(host), failure_of(host));
+    let (record, host_failure) = (view.route_certificates().get(host), failure_of(host));
     if let Some(record) = record.filter(|record| settings.preserves(record, now_ns)) {
         let overdue =
             "the certificate is not renewed while the swarm uses a staging directory: change --acme-directory";
-        return own.or_else(|| (record.renew_at_ns <= now_ns).then(|| overdue.to_owned()));
+        return host_failure.or_else(|| (record.renew_at_ns <= now_ns).then(|| overdue.to_owned()));
     }
-    if own.is_some() || record.is_some_and(|it| it.issuer == settings.server.directory && it.renew_at_ns > now_ns) {
-        return own;
+    if host_failure.is_some()
+        || record.is_some_and(|it| it.issuer == settings.server.directory && it.renew_at_ns > now_ns)
+    {
+        return host_failure;
     }
     let of_wildcard = wildcard.and_then(|name| Some(format!("{name}: {}", failure_of(&name)?)));
     let pause = last_pause(view, &settings).filter(|pause| pause.next_attempt_at_ns > now_ns.max(beyond_ns));

@@ -29,7 +29,7 @@ pub(super) fn wildcard_above(host: &str) -> Option<String> {
 pub(super) fn find_source<'a>(
     view: &'a View,
     hosts: &BTreeMap<String, Tls>,
-    own: &RouteCertificate,
+    host_record: &RouteCertificate,
     settings: &AcmeSettings,
     now_ns: i64,
 ) -> Source<'a> {
@@ -37,19 +37,21 @@ pub(super) fn find_source<'a>(
         let is_current = certificate.issuer == settings.server.directory && certificate.expires_at_ns > now_ns;
         (settings.preserves(certificate, now_ns), is_current)
     };
-    let name = wildcard_above(&own.id).unwrap_or_default();
+    let name = wildcard_above(&host_record.id).unwrap_or_default();
     let wildcard = view.route_certificates().get(&name).map(AsRef::as_ref);
-    let stored = spares::of(view, &own.id).iter().chain(wildcard).filter(|it| spares::is_reusable(it, now_ns));
-    if let Some(better) = stored.max_by_key(|it| rank(it)).filter(|best| rank(best) > rank(own)) {
+    let stored = spares::of(view, &host_record.id).iter().chain(wildcard).filter(|it| spares::is_reusable(it, now_ns));
+    if let Some(better) = stored.max_by_key(|it| rank(it)).filter(|best| rank(best) > rank(host_record)) {
         return Source::Stored(better);
     }
     if hosts.get(&name) != Some(&Tls::Acme) || !settings.can_validate(&name) {
         return Source::OwnOrder;
     }
-    match wildcard.filter(|wildcard| wildcard.chain_pem != own.chain_pem) {
-        Some(it) if it.issuer == own.issuer && it.renew_at_ns > now_ns => Source::Stored(it),
+    match wildcard.filter(|wildcard| wildcard.chain_pem != host_record.chain_pem) {
+        Some(it) if it.issuer == host_record.issuer && it.renew_at_ns > now_ns => Source::Stored(it),
         // A failing wildcard must not let the host's own certificate expire.
-        Some(it) if !own.chain_pem.is_empty() && current_backoff(it.backoff.as_ref(), &settings.id).is_some() => {
+        Some(it)
+            if !host_record.chain_pem.is_empty() && current_backoff(it.backoff.as_ref(), &settings.id).is_some() =>
+        {
             Source::OwnOrder
         }
         _ => Source::Wildcard,

@@ -1,4 +1,4 @@
-//! The channel to the local agent. It tells the user for whom a call waits, and ends calls and streams when the agent hangs.
+//! The channel to the local agent. It reports what a slow call is waiting for, and aborts calls and streams when the agent hangs.
 //!
 //! Limits are counted in ticks, not by HTTP/2 keepalive: a client that was suspended or blocked must not blame the agent.
 

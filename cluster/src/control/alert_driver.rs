@@ -56,7 +56,7 @@ impl ControlService {
         AlertDriver {
             control: self.clone(),
             problems,
-            epoch: self.surroundings.clock.instant(),
+            epoch: self.env.clock.instant(),
             tracker: None,
             schedules: BTreeMap::new(),
             unsaved_outcomes: BTreeMap::new(),
@@ -73,7 +73,7 @@ impl AlertDriver {
     }
 
     async fn run_passes(&mut self) {
-        let clock = self.control.surroundings.clock.clone();
+        let clock = self.control.env.clock.clone();
         let mut views = self.control.store.watch();
         let mut requests = FuturesUnordered::new();
         loop {
@@ -113,7 +113,7 @@ impl AlertDriver {
     }
 
     fn now(&self) -> Time {
-        let clock = &self.control.surroundings.clock;
+        let clock = &self.control.env.clock;
         Time {
             wall_ns: clock.now_ns(),
             monotonic_ns: nanoseconds(clock.instant().saturating_duration_since(self.epoch)),
@@ -146,7 +146,7 @@ impl AlertDriver {
     async fn observe_and_save(&mut self, view: &View) -> Result<(), Error> {
         let problems = view.alert_targets().next().map(|_| self.problems.clone());
         let evaluate = move || problems.map(|problems| problems.evaluate()).unwrap_or_default();
-        let evaluation = self.control.surroundings.run_blocking(evaluate).await;
+        let evaluation = self.control.env.run_blocking(evaluate).await;
         let evaluation =
             evaluation.map_err(|_| Error::new(ErrorKind::Internal, "the evaluation of problems failed"))?;
         let now = self.now();

@@ -58,7 +58,7 @@ impl ControlService {
         target: &AlertTarget,
         message: &Message<'_>,
     ) -> BoxFuture<'static, Outcome> {
-        delivery::send(self.webhooks.clone(), self.surroundings.clock.clone(), view, target, message)
+        delivery::send(self.webhooks.clone(), self.env.clock.clone(), view, target, message)
     }
 
     /// `decide` returns the change, and the ID for the response.
@@ -75,7 +75,7 @@ impl ControlService {
 
     async fn get_alert_config(&self, _: GetAlertConfigRequest) -> Result<AlertConfig, Error> {
         let view = self.read_linearizable_view().await?;
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         let targets = view.alert_targets().sorted_by_key(|target| &target.name);
         let silences = view.active_silences(now_ns).sorted_by_key(|silence| silence.ends_ns);
         Ok(AlertConfig {
@@ -99,7 +99,7 @@ impl ControlService {
                 "--url-secret takes the name of a secret: store the URL with `skep secret create`",
             ));
         }
-        let id = self.surroundings.chance.id();
+        let id = self.env.chance.id();
         self.commit_alert_change(|view| {
             if view.alert_targets().any(|target| target.name == name) {
                 return Err(Error::conflict(format!(
@@ -171,7 +171,7 @@ impl ControlService {
                 "the comment has more than {COMMENT_BYTES_MAX} bytes: shorten it"
             )));
         }
-        let (id, now_ns) = (self.surroundings.chance.id(), self.surroundings.clock.now_ns());
+        let (id, now_ns) = (self.env.chance.id(), self.env.clock.now_ns());
         self.commit_alert_change(|view| {
             if view.active_silences(now_ns).count() >= SILENCES_MAX {
                 return Err(Error::conflict(format!("a swarm can have at most {SILENCES_MAX} silences: end one")));

@@ -40,13 +40,13 @@ impl ControlService {
                     caller.as_ref().is_some_and(Caller::is_manager)
                         && view.nodes().get(&stored.node_id).is_none_or(|node| node.status.state != NodeState::Ready)
                 };
-                let mut own = container_attachments(view, &request.container_id, &network.id).into_iter();
-                if let Some(stored) = own.find(|stored| is_here(stored) || is_left(stored)) {
+                let mut existing = container_attachments(view, &request.container_id, &network.id).into_iter();
+                if let Some(stored) = existing.find(|stored| is_here(stored) || is_left(stored)) {
                     let moved = Attachment { node_id: request.node_id.as_str().into(), ..stored.clone() };
                     return Ok((Vec::from_iter((!is_here(stored)).then(|| update(moved))), stored.id.clone()));
                 }
                 let attachment = Attachment {
-                    id: self.surroundings.chance.id().into(),
+                    id: self.env.chance.id().into(),
                     network_id: network.id.clone(),
                     node_id: request.node_id.as_str().into(),
                     container_id: request.container_id.clone(),
@@ -108,14 +108,14 @@ impl ControlService {
     async fn wait_for_attachment_address(&self, id: &str) -> Result<CreateAttachmentResponse, Error> {
         let mut views = self.store.watch();
         let decided = |view: &View| {
-            // On other networks than overlays, its node gives out the addresses.
+            // On non-overlay networks, the container's node allocates the address.
             let needs_one = |a: &Attachment| view.networks().get(&a.network_id).is_none_or(|it| it.is_overlay());
             view.attachments()
                 .get(id)
                 .is_none_or(|a| a.is_allocated() || !a.allocation_error.is_empty() || !needs_one(a))
         };
         let waiting = views.wait_for(|view| decided(view));
-        let timed_out = self.surroundings.clock.timeout(self.timing.proposal_timeout(), waiting).await.is_err();
+        let timed_out = self.env.clock.timeout(self.timing.proposal_timeout(), waiting).await.is_err();
         let view = self.store.view();
         let attachment = view.attachments().get(id).cloned();
         let refused = match &attachment {
@@ -140,11 +140,13 @@ impl ControlService {
 /// address knows the network only by the user's reference.
 fn container_attachments<'a>(view: &'a View, container: &str, network: &str) -> Vec<&'a Attachment> {
     let called = refs::resolve_network(view, network).ok();
-    let is_meant = |own: &&Attachment| {
-        network.is_empty() || own.network_id == *network || called.as_ref().is_some_and(|it| it.id == own.network_id)
+    let is_on_network = |candidate: &&Attachment| {
+        network.is_empty()
+            || candidate.network_id == *network
+            || called.as_ref().is_some_and(|it| it.id == candidate.network_id)
     };
     let all = view.attachments().values().map(AsRef::as_ref);
-    all.filter(|attachment: &&Attachment| attachment.container_id == container).filter(is_meant).collect()
+    all.filter(|attachment: &&Attachment| attachment.container_id == container).filter(is_on_network).collect()
 }
 
 /// The attachments that the caller may change. Another node's attachment with the same container ID does not block it.
@@ -152,12 +154,12 @@ fn attachments_caller_may_change<'a>(
     caller: Option<&Caller>,
     all: Vec<&'a Attachment>,
 ) -> Result<Vec<&'a Attachment>, Error> {
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (authorized, others): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|it| authorize_caller_for_node(caller, &it.node_id).is_ok());
-    if let Some(other) = others.first().filter(|_| own.is_empty()) {
+    if let Some(other) = others.first().filter(|_| authorized.is_empty()) {
         authorize_caller_for_node(caller, &other.node_id)?;
     }
-    Ok(own)
+    Ok(authorized)
 }
 
 /// The node that the request is for. A worker may act only for itself.

@@ -58,7 +58,7 @@ impl ControlService {
             require_level(view, VOLUMES_SINCE, "a restore")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &restore.volume, &restore.from, &restore.to)?;
-            plan_restore(&replica, &request, &listed, self.surroundings.clock.now_ns())
+            plan_restore(&replica, &request, &listed, self.env.clock.now_ns())
         };
         if request.is_dry_run {
             return Ok(plan(&self.store.view())?.1);
@@ -77,7 +77,7 @@ impl ControlService {
             require_level(view, RECORDS_SINCE, "a check")?;
             let check = VolumeOperation {
                 timeout_ns: request.timeout_ns,
-                due_ns: self.surroundings.clock.now_ns(),
+                due_ns: self.env.clock.now_ns(),
                 ..repository_operation(OperationPurpose::Check, &find_target(view, &request.target)?.name, "")
             };
             let details = OperationDetails { reads_data: request.reads_data, ..OperationDetails::default() };
@@ -93,8 +93,7 @@ impl ControlService {
             require_level(view, RECORDS_SINCE, "a verification")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &request.volume, &request.from, &request.node)?;
-            let (operation, details) =
-                plan_verification(&replica, &request, &listed, self.surroundings.clock.now_ns())?;
+            let (operation, details) = plan_verification(&replica, &request, &listed, self.env.clock.now_ns())?;
             Ok(self.create_operation(&view, operation, details))
         });
         Ok(StartOperationResponse { ids: vec![id.await?] })
@@ -126,7 +125,7 @@ impl ControlService {
     }
 
     async fn resume_backups(&self, request: ResumeBackupsRequest) -> Result<BackupRole, Error> {
-        let id = self.surroundings.chance.id();
+        let id = self.env.chance.id();
         self.decide_and_commit(|view| Ok((Vec::from_iter(resume_writes(view, request.is_drill, id.clone())?), ())))
             .await?;
         Ok(backup_role(&*self.read_linearizable_view().await?))
@@ -143,7 +142,7 @@ impl ControlService {
         operation: VolumeOperation,
         details: OperationDetails,
     ) -> (Vec<StoreAction>, String) {
-        let id = self.surroundings.chance.id();
+        let id = self.env.chance.id();
         let created = create(VolumeOperation { id: id.clone(), ..operation });
         (store_details(view, &id, details).into_iter().chain([created]).collect(), id)
     }

@@ -57,12 +57,7 @@ impl ControlService {
             cluster.backup_targets.push(target.clone());
             let mut actions = vec![update(cluster)];
             if !find_target(view, name).is_ok_and(|stored| stored.url == target.url) {
-                actions.extend(doubt_saved_backups(
-                    view,
-                    name,
-                    self.surroundings.chance.id(),
-                    self.surroundings.clock.now_ns(),
-                ));
+                actions.extend(doubt_saved_backups(view, name, self.env.chance.id(), self.env.clock.now_ns()));
             }
             Ok((actions, ()))
         })
@@ -121,7 +116,7 @@ impl ControlService {
             .ok_or_else(|| Error::not_supported("this manager was started without backup support"))?;
         let step = VolumeStep {
             action: action.into(),
-            operation: Some(VolumeOperation { id: self.surroundings.chance.id(), ..VolumeOperation::default() }),
+            operation: Some(VolumeOperation { id: self.env.chance.id(), ..VolumeOperation::default() }),
             repository: Some(repository_access(&self.store.view(), target)?),
             ..arguments
         };

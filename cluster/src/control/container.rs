@@ -40,7 +40,7 @@ pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), E
             ));
         }
     }
-    // The tasks of a service come and go, each on a node of its own: there is no container to share with.
+    // A service's tasks are transient and spread over nodes, so there is no container to share a namespace with.
     if !matches!(container.pid_mode.as_str(), "" | "host") {
         return invalid_argument_error(format!(
             "invalid PID mode: {}: for a service it is \"host\" or left out",
@@ -48,8 +48,8 @@ pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), E
         ));
     }
     if !matches!(container.ipc_mode.as_str(), "" | "none" | "private" | "shareable" | "host") {
-        let words = "for a service it is \"private\", \"shareable\", \"none\" or \"host\"";
-        return invalid_argument_error(format!("invalid IPC mode: {}: {words}", container.ipc_mode));
+        let hint = "for a service it is \"private\", \"shareable\", \"none\" or \"host\"";
+        return invalid_argument_error(format!("invalid IPC mode: {}: {hint}", container.ipc_mode));
     }
     if container.shm_size_bytes < 0 {
         return invalid_argument_error("SHM size can not be less than 0");
@@ -58,15 +58,15 @@ pub(super) fn validate_container_spec(container: &ContainerSpec) -> Result<(), E
         let score = container.oom_score_adj;
         return invalid_argument_error(format!("Invalid value {score}, range for oom score adj is [-1000, 1000]"));
     }
-    for (when, hooks) in [("post_start", &container.post_start), ("pre_stop", &container.pre_stop)] {
+    for (hook_name, hooks) in [("post_start", &container.post_start), ("pre_stop", &container.pre_stop)] {
         if hooks.len() > HOOKS_MAX {
             let count = hooks.len();
             return invalid_argument_error(format!(
-                "{when}: there can be {HOOKS_MAX} hooks at most, and not {count}: put them into one script"
+                "{hook_name}: there can be {HOOKS_MAX} hooks at most, and not {count}: put them into one script"
             ));
         }
         if hooks.iter().any(|hook| hook.command.first().is_none_or(String::is_empty)) {
-            return invalid_argument_error(format!("{when}: a hook has no command"));
+            return invalid_argument_error(format!("{hook_name}: a hook has no command"));
         }
     }
     Ok(())
@@ -99,7 +99,7 @@ pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error>
             ));
         }
     }
-    let Some(alone) = networks.iter().find(|network| NETWORKS_WITHOUT_INTERFACE.contains(&network.target.as_str()))
+    let Some(exclusive) = networks.iter().find(|network| NETWORKS_WITHOUT_INTERFACE.contains(&network.target.as_str()))
     else {
         return Ok(());
     };
@@ -107,12 +107,12 @@ pub(super) fn validate_service_networks(spec: &ServiceSpec) -> Result<(), Error>
         return invalid_argument_error(format!(
             "conflicting options: cannot attach both user-defined and non-user-defined network-modes: {} must be \
              the only network",
-            alone.target
+            exclusive.target
         ));
     }
     // Host-mode ports are not checked: Docker accepts them.
     if spec.endpoint.ports.iter().any(PortConfig::is_ingress) {
-        let name = &alone.target;
+        let name = &exclusive.target;
         return invalid_argument_error(format!(
             "conflicting options: the routing mesh does not reach the network {name}: publish no port, or with mode=host"
         ));
@@ -143,7 +143,7 @@ mod tests {
     use crate::model::{Device, EndpointSpec, Hook, PublishMode};
 
     #[test]
-    fn what_no_node_could_do_is_refused() {
+    fn managers_reject_container_spec_that_no_node_can_run() {
         let device = |source: &str, permissions: &str| Device {
             source: source.into(),
             target: "/dev/x".into(),
@@ -161,11 +161,11 @@ mod tests {
             ..ContainerSpec::default()
         };
         assert!(validate_container_spec(&good).is_ok());
-        let refused = |change: &dyn Fn(&mut ContainerSpec), words: &str| {
+        let refused = |change: &dyn Fn(&mut ContainerSpec), expected: &str| {
             let mut container = good.clone();
             change(&mut container);
             let error = validate_container_spec(&container).unwrap_err();
-            assert!(error.message().contains(words), "{error}");
+            assert!(error.message().contains(expected), "{error}");
         };
         refused(&|container| container.devices.push(device("fuse", "rw")), "fuse is not an absolute path");
         refused(&|container| container.devices[0].target = "/fuse".into(), "device \"/fuse\" is not below /dev");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_that_contradict_each_other_or_the_ports_are_refused() {
+    fn service_networks_conflicting_with_each_other_or_ports_are_rejected() {
         let check = |networks: &str, published: Option<PublishMode>| {
             let attached = |name: &str| NetworkAttachmentSpec { target: name.into(), ..Default::default() };
             let mut spec = ServiceSpec::default();

@@ -15,7 +15,7 @@ pub(super) struct ConvergenceTracker(BTreeMap<ServiceId, i64>);
 impl ConvergenceTracker {
     /// Starts with the services that are not converged now.
     pub(super) fn from_view(view: &View) -> Self {
-        let began = |service: &Service| {
+        let started_at = |service: &Service| {
             let missing = view
                 .tasks_of_service(&service.id)
                 .filter(|task| task.is_desired_to_run() && !task.is_running_as_desired());
@@ -23,34 +23,34 @@ impl ConvergenceTracker {
         };
         let services = view.services().values().filter(|service| !service.spec.mode.is_job());
         let services = services.filter(|service| !is_converged(view, service));
-        Self(services.map(|service| (service.id.clone(), began(service))).collect())
+        Self(services.map(|service| (service.id.clone(), started_at(service))).collect())
     }
 
     /// Appends an event for each service that has converged through `events`.
     pub(super) fn append_converged_events(&mut self, view: &View, events: &mut Vec<SwarmEvent>) {
-        let (mut concerned, mut heard) = (BTreeMap::new(), BTreeMap::new());
+        let (mut affected, mut last_event_ns) = (BTreeMap::new(), BTreeMap::new());
         for event in events.iter() {
-            let (id, sets_out) = match event.now.as_ref().and_then(|facts| facts.object.as_ref()) {
+            let (id, starts_converging) = match event.now.as_ref().and_then(|facts| facts.object.as_ref()) {
                 Some(Object::Service(_)) => (ServiceId::from(event.id.as_str()), true),
                 Some(Object::Task(task)) => {
                     let id = ServiceId::from(task.service_id.as_str());
-                    heard.insert(id.clone(), event.time_ns);
+                    last_event_ns.insert(id.clone(), event.time_ns);
                     (id, is_task_running(view, event))
                 }
                 _ => continue,
             };
-            *concerned.entry(id.clone()).or_insert(self.0.contains_key(&id)) |= sets_out;
+            *affected.entry(id.clone()).or_insert(self.0.contains_key(&id)) |= starts_converging;
             self.0.entry(id).or_insert_with(|| change_start_time_ns(view, event));
         }
-        for (id, was_on_its_way) in concerned {
+        for (id, was_converging) in affected {
             let service = view.services().get(&id).filter(|service| !service.pending_delete);
             if service.is_some_and(|service| !service.spec.mode.is_job() && !is_converged(view, service)) {
                 continue;
             }
             // A change that touches no task, or only removes a surplus one, leaves the service converged: no event.
-            let times = self.0.remove(&id).zip(heard.get(&id)).filter(|_| was_on_its_way);
-            if let (Some(service), Some((began, now))) = (service.filter(|it| !it.spec.mode.is_job()), times) {
-                events.push(converged_event(service, *now, now.saturating_sub(began).max(0)));
+            let times = self.0.remove(&id).zip(last_event_ns.get(&id)).filter(|_| was_converging);
+            if let (Some(service), Some((started_at, now))) = (service.filter(|it| !it.spec.mode.is_job()), times) {
+                events.push(converged_event(service, *now, now.saturating_sub(started_at).max(0)));
             }
         }
         events.sort_by_key(|event| event.time_ns);
@@ -85,11 +85,11 @@ mod tests {
     #[derive(Default)]
     struct Swarm {
         view: View,
-        on_their_way: ConvergenceTracker,
+        tracker: ConvergenceTracker,
     }
 
     impl Swarm {
-        /// What is told of services that have got there: after how many nanoseconds.
+        /// Commits `actions`; returns the duration, in nanoseconds, of each resulting converged event.
         fn commit(&mut self, time_ns: i64, actions: Vec<StoreAction>) -> Vec<i64> {
             let version = self.view.version();
             self.view
@@ -98,7 +98,7 @@ mod tests {
             let tables = [self.view.events(), self.view.task_events()];
             let mut events =
                 tables.into_iter().flat_map(|table| table.keys_changed_since(version).unwrap()).cloned().collect();
-            self.on_their_way.append_converged_events(&self.view, &mut events);
+            self.tracker.append_converged_events(&self.view, &mut events);
             events.iter().filter_map(|event| event.converged_after_ns).collect()
         }
 
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_gets_there_is_told_with_how_long_it_took() {
+    fn converged_event_reports_time_since_service_change() {
         let mut swarm = Swarm::default();
         let service = Service { id: "s".into(), ..Service::default() };
         assert!(swarm.commit(10, vec![create(service)]).is_empty());
@@ -121,9 +121,9 @@ mod tests {
         labelled.spec.annotations.labels.insert("tier".into(), "front".into());
         assert!(swarm.commit(50, vec![update(labelled)]).is_empty(), "it was there already");
         assert!(swarm.commit(60, vec![update(swarm.task("a", TaskState::Failed))]).is_empty());
-        // Somebody who comes now, from another leader perhaps, hears of it as well.
-        let mut late = Swarm { view: swarm.view.clone(), on_their_way: ConvergenceTracker::from_view(&swarm.view) };
-        for swarm in [&mut swarm, &mut late] {
+        // A watcher that connects now, perhaps after a leader change, also gets the event.
+        let mut late_watcher = Swarm { view: swarm.view.clone(), tracker: ConvergenceTracker::from_view(&swarm.view) };
+        for swarm in [&mut swarm, &mut late_watcher] {
             assert!(swarm.commit(65, vec![create(swarm.task("b", TaskState::New))]).is_empty());
             assert_eq!(swarm.commit(70, vec![update(swarm.task("b", TaskState::Running))]).len(), 1);
         }

@@ -7,27 +7,28 @@ use crate::error::Error;
 use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
 use crate::store::View;
 
-/// Validates the service's dependencies and normalizes them to service names. `own` is the service's ID on an update. A
+/// Validates the service's dependencies and normalizes them to service names. `service_id` is the service's ID on an update. A
 /// dependency that was removed since it was added does not block other changes.
 ///
 /// # Errors
 /// If a dependency does not exist, is listed twice, can never meet its condition, or forms a cycle.
-pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
+pub(super) fn resolve_dependencies(view: &View, spec: &mut ServiceSpec, service_id: Option<&str>) -> Result<(), Error> {
     let name = spec.annotations.name.clone();
-    let stored = own.and_then(|id| view.services().get(id)).map_or(&[][..], |service| service.spec.after.as_slice());
-    let mut named = BTreeSet::new();
+    let stored =
+        service_id.and_then(|id| view.services().get(id)).map_or(&[][..], |service| service.spec.after.as_slice());
+    let mut listed = BTreeSet::new();
     for before in &mut spec.after {
         if before.service != name {
             match refs::resolve_service(view, &before.service) {
                 Ok(found) => check_dependency(&found, before)?,
-                Err(_) if stored.iter().any(|known| known.service == before.service) => {}
+                Err(_) if stored.iter().any(|existing| existing.service == before.service) => {}
                 Err(error) => return Err(error),
             }
         }
         if before.service == name {
             return Err(Error::bad_argument(format!("service {name} cannot wait for itself")));
         }
-        if !named.insert(before.service.clone()) {
+        if !listed.insert(before.service.clone()) {
             return Err(Error::bad_argument(format!(
                 "service {name} lists service {} as a dependency twice",
                 before.service
@@ -61,16 +62,16 @@ fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, after: &'a [Dependen
         let service = view.services_named(name).find(|service| !service.pending_delete);
         service.map_or(&[][..], |service| service.spec.after.as_slice())
     };
-    let mut ways: Vec<Vec<&str>> = after.iter().map(|before| vec![before.service.as_str()]).collect();
-    let mut seen = BTreeSet::new();
-    while let Some(way) = ways.pop() {
-        let last = way.last().copied().unwrap_or_default();
+    let mut paths: Vec<Vec<&str>> = after.iter().map(|before| vec![before.service.as_str()]).collect();
+    let mut visited = BTreeSet::new();
+    while let Some(path) = paths.pop() {
+        let last = path.last().copied().unwrap_or_default();
         if last == name {
-            return Some(way);
+            return Some(path);
         }
-        if seen.insert(last) {
+        if visited.insert(last) {
             let next = awaited_by(last);
-            ways.extend(next.iter().map(|before| way.iter().copied().chain([before.service.as_str()]).collect()));
+            paths.extend(next.iter().map(|before| path.iter().copied().chain([before.service.as_str()]).collect()));
         }
     }
     None
@@ -96,19 +97,19 @@ mod tests {
             ..Service::default()
         };
         let mut view = View::default();
-        let actions = specs.iter().map(|given| create(service(given))).collect();
+        let actions = specs.iter().map(|entry| create(service(entry))).collect();
         view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         view
     }
 
     fn settled(view: &View, mut spec: ServiceSpec) -> Result<Vec<String>, String> {
-        let own = format!("id-{}", spec.annotations.name);
-        resolve_dependencies(view, &mut spec, Some(&own)).map_err(|error| error.message().to_owned())?;
+        let service_id = format!("id-{}", spec.annotations.name);
+        resolve_dependencies(view, &mut spec, Some(&service_id)).map_err(|error| error.message().to_owned())?;
         Ok(spec.after.into_iter().map(|before| before.service).collect())
     }
 
     #[test]
-    fn services_are_called_by_name_and_never_wait_for_each_other() {
+    fn service_dependencies_resolve_to_names_and_cycles_are_rejected() {
         let view = view(&[("db", &[]), ("cache", &["db"]), ("web", &["cache", "gone"])]);
         let check = |name: &str, after: &[&str]| settled(&view, spec(name, after));
         assert_eq!(check("web", &["id-db", "cache"]), Ok(vec!["db".into(), "cache".into()]));
@@ -116,23 +117,23 @@ mod tests {
         assert_eq!(check("db", &["gone"]), Err("service gone not found".into()));
         assert_eq!(check("db", &["id-db"]), Err("service db cannot wait for itself".into()));
         assert_eq!(check("web", &["db", "id-db"]), Err("service web lists service db as a dependency twice".into()));
-        let words = "service db cannot wait for service web: web waits for cache, cache waits for db";
-        assert_eq!(check("db", &["web"]), Err(words.into()));
-        // A new service of that name would close the circle, too.
+        let message = "service db cannot wait for service web: web waits for cache, cache waits for db";
+        assert_eq!(check("db", &["web"]), Err(message.into()));
+        // A new service with the removed service's name would also form a cycle.
         assert!(check("gone", &["web"]).is_err());
     }
 
     #[test]
-    fn only_a_job_completes() {
+    fn completed_dependency_condition_requires_job() {
         let view = view(&[("db", &[])]);
-        let mut wanted = spec("web", &["db"]);
-        wanted.after[0].set_condition(DependencyCondition::Completed);
-        assert!(settled(&view, wanted.clone()).unwrap_err().contains("is not a job"));
+        let mut dependent = spec("web", &["db"]);
+        dependent.after[0].set_condition(DependencyCondition::Completed);
+        assert!(settled(&view, dependent.clone()).unwrap_err().contains("is not a job"));
         let mut job = Service::clone(&view.services()["id-db"]);
         job.spec.mode = Mode::GlobalJob;
         let mut view = view;
         let actions = vec![crate::store::update(job)];
         view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 2).unwrap();
-        assert!(settled(&view, wanted).is_ok());
+        assert!(settled(&view, dependent).is_ok());
     }
 }

@@ -18,17 +18,17 @@ impl ControlService {
     pub(super) async fn try_changes(&self, request: Request<TryChangesRequest>) -> Result<TryChangesResponse, Error> {
         let trials = request.into_inner().trials;
         if trials.len() > TRIALS_MAX {
-            let words = format!("{} changes are too many to be tried at once: {TRIALS_MAX} at most", trials.len());
-            return Err(Error::bad_argument(words));
+            let message = format!("{} changes are too many to be tried at once: {TRIALS_MAX} at most", trials.len());
+            return Err(Error::bad_argument(message));
         }
         let view = self.read_linearizable_view().await?;
-        let store = MemoryStore::with_view(View::clone(&view)).with_clock(self.surroundings.clock.clone());
+        let store = MemoryStore::with_view(View::clone(&view)).with_clock(self.env.clock.clone());
         store.enforce_schema_level();
         let mut copy = Self {
             store: Arc::new(store),
             raft: None,
             writing: Arc::default(),
-            left: Arc::default(),
+            abandoned: Arc::default(),
             allocation_lock: AllocationLock::default(),
             trial_addresses: Some(Arc::default()),
             routes: Arc::default(),
@@ -36,7 +36,7 @@ impl ControlService {
             stop: CancellationToken::new(),
             ..self.clone()
         };
-        let mut told = TryChangesResponse::default();
+        let mut response = TryChangesResponse::default();
         for trial in trials {
             // Nothing here blocks, so yield to other tasks on this thread.
             tokio::task::yield_now().await;
@@ -45,16 +45,16 @@ impl ControlService {
             if !creates_service || tried.is_err() {
                 copy.trial_addresses = Some(Arc::default());
             }
-            told.refusals.push(tried.as_ref().err().map(ToString::to_string).unwrap_or_default());
-            told.blobs.push(tried.unwrap_or_default());
+            response.refusals.push(tried.as_ref().err().map(ToString::to_string).unwrap_or_default());
+            response.blobs.push(tried.unwrap_or_default());
         }
-        Ok(told)
+        Ok(response)
     }
 
     /// Returns the result for a secret or config. That reveals nothing new: a caller that may try the change may also
     /// make it.
     async fn dry_run_change(&self, trial: Trial) -> Result<SetBlobVersionResponse, Error> {
-        let made = match trial.change {
+        let result = match trial.change {
             Some(Change::UpdateBlob(request)) => return self.update_blob(Request::new(request)).await,
             Some(Change::CreateNetwork(request)) => self.store_new_network(request).await.map(drop),
             Some(Change::CreateBlob(request)) => self.create_blob(Request::new(request)).await.map(drop),
@@ -67,7 +67,7 @@ impl ControlService {
             Some(Change::RemoveService(request)) => self.remove_service(Request::new(request)).await.map(drop),
             None => Ok(()),
         };
-        made.map(|()| SetBlobVersionResponse::default())
+        result.map(|()| SetBlobVersionResponse::default())
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_would_be_refused_is_told_and_nothing_is_changed() {
+    async fn dry_run_reports_rejections_without_changing_state() {
         let (control, store) = super::super::tests::control().await;
         let before = store.view().version();
         let network = NetworkSpec { annotations: annotations("new"), ..NetworkSpec::default() };
@@ -113,7 +113,7 @@ mod tests {
             Change::RemoveService(RemoveServiceRequest { r#ref: "published".into() }),
         ];
         let trials = changes.into_iter().map(|change| Trial { change: Some(change) }).collect();
-        let told = control.try_changes(Request::new(TryChangesRequest { trials })).await.unwrap().refusals;
+        let errors = control.try_changes(Request::new(TryChangesRequest { trials })).await.unwrap().refusals;
         let expected = [
             "network new not found",
             "",
@@ -122,15 +122,15 @@ mod tests {
             "port '80' is already in use by service 'published'",
             "",
         ];
-        assert_eq!(told.len(), expected.len());
-        for (told, expected) in told.iter().zip(expected) {
-            assert!(told.starts_with(expected) && told.is_empty() == expected.is_empty(), "{told}: {expected}");
+        assert_eq!(errors.len(), expected.len());
+        for (errors, expected) in errors.iter().zip(expected) {
+            assert!(errors.starts_with(expected) && errors.is_empty() == expected.is_empty(), "{errors}: {expected}");
         }
         assert_eq!(store.view().version(), before);
     }
 
     #[tokio::test]
-    async fn whether_a_secret_holds_the_same_is_told_and_whom_another_content_replaces() {
+    async fn secret_update_dry_run_reports_version_and_affected_services() {
         let (control, store) = super::super::tests::with_users_of_a_secret().await;
         let view = store.view();
         let rolls = view.services().values().find(|service| service.name() == "rolls").unwrap();
@@ -140,12 +140,12 @@ mod tests {
             Trial { change: Some(change) }
         };
         let trials = vec![Trial::default(), holding("1"), holding(""), holding("2")];
-        let told = control.try_changes(Request::new(TryChangesRequest { trials })).await.unwrap();
-        let blobs: Vec<_> = told.blobs.iter().map(|blob| (blob.version, blob.service_ids.len())).collect();
-        assert_eq!(blobs, [(0, 0), (1, 0), (0, 0), (2, 1)], "{:?}", told.refusals);
-        assert_eq!(told.blobs[3].service_ids, [rolls.id.to_string()]);
-        assert!(told.refusals[2].contains("larger than 0"), "{:?}", told.refusals);
-        assert!(told.refusals[2].contains("' would be empty"), "{:?}", told.refusals);
+        let response = control.try_changes(Request::new(TryChangesRequest { trials })).await.unwrap();
+        let results: Vec<_> = response.blobs.iter().map(|result| (result.version, result.service_ids.len())).collect();
+        assert_eq!(results, [(0, 0), (1, 0), (0, 0), (2, 1)], "{:?}", response.refusals);
+        assert_eq!(response.blobs[3].service_ids, [rolls.id.to_string()]);
+        assert!(response.refusals[2].contains("larger than 0"), "{:?}", response.refusals);
+        assert!(response.refusals[2].contains("' would be empty"), "{:?}", response.refusals);
         assert_eq!(store.view().version(), view.version());
     }
 }

@@ -30,29 +30,29 @@ type Sender = mpsc::Sender<Result<WatchEventsResponse, Error>>;
 impl ControlService {
     pub(super) async fn watch_events(&self, request: WatchEventsRequest) -> Result<Stream<WatchEventsResponse>, Error> {
         let view = self.read_linearizable_view().await?;
-        let wanted = EventFilter::from_request(&view, &request)?;
+        let filter = EventFilter::from_request(&view, &request)?;
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(stream_events(self.clone(), wanted, request, sender));
+        self.streams.spawn(stream_events(self.clone(), filter, request, sender));
         Ok(ReceiverStream::new(receiver).boxed())
     }
 }
 
-async fn stream_events(control: ControlService, wanted: EventFilter, request: WatchEventsRequest, sender: Sender) {
+async fn stream_events(control: ControlService, filter: EventFilter, request: WatchEventsRequest, sender: Sender) {
     let mut views = control.store.watch();
     let mut view = views.borrow_and_update().clone();
-    let mut on_their_way = (wanted.scope == EventScope::All).then(|| ConvergenceTracker::from_view(&view));
-    let mut answer = match request.after_version {
-        0 => wanted.initial_batch(&view, request.since_ns),
-        version => wanted.event_batch_after_version(&view, version, on_their_way.as_mut()),
+    let mut tracker = (filter.scope == EventScope::All).then(|| ConvergenceTracker::from_view(&view));
+    let mut batch = match request.after_version {
+        0 => filter.initial_batch(&view, request.since_ns),
+        version => filter.event_batch_after_version(&view, version, tracker.as_mut()),
     };
-    let mut told = view.version();
+    let mut sent_version = view.version();
     // The first response is always sent: it completes the requested history.
     let mut is_due = true;
     loop {
-        if (is_due || !answer.is_empty()) && !answer.send_in_chunks(&sender, told, &wanted.ids).await {
+        if (is_due || !batch.is_empty()) && !batch.send_in_chunks(&sender, sent_version, &filter.ids).await {
             return;
         }
-        if !wanted.any_watched_object_exists(&view) {
+        if !filter.any_watched_object_exists(&view) {
             return;
         }
         // Cancel safe: all arms only wait.
@@ -66,8 +66,8 @@ async fn stream_events(control: ControlService, wanted: EventFilter, request: Wa
         }
         is_due = false;
         view = views.borrow_and_update().clone();
-        answer = wanted.event_batch_after_version(&view, told, on_their_way.as_mut());
-        told = view.version();
+        batch = filter.event_batch_after_version(&view, sent_version, tracker.as_mut());
+        sent_version = view.version();
     }
 }
 
@@ -165,7 +165,7 @@ impl EventFilter {
         &self,
         view: &View,
         version: u64,
-        on_their_way: Option<&mut ConvergenceTracker>,
+        tracker: Option<&mut ConvergenceTracker>,
     ) -> EventBatch {
         let mut events = Vec::new();
         for recent in self.event_logs(view) {
@@ -175,8 +175,8 @@ impl EventFilter {
             events.extend(recent.filter(|event| self.matches_event(view, event)).cloned());
         }
         let mut events = sort_and_name_nodes(view, events);
-        if let Some(on_their_way) = on_their_way {
-            on_their_way.append_converged_events(view, &mut events);
+        if let Some(tracker) = tracker {
+            tracker.append_converged_events(view, &mut events);
         }
         let lost = events.iter().filter(|_| self.scope != EventScope::Objects).filter_map(name_of_node_gone_down);
         let notice = nodes_down_notice(lost);
@@ -189,9 +189,9 @@ impl EventFilter {
         let mut events: Vec<SwarmEvent> = self.event_logs(view).flat_map(ChangeLog::all).cloned().collect();
         if self.scope != EventScope::Objects {
             let state = |event: &SwarmEvent| task_facts_of_event(event).map(|task| (event.id.clone(), task.state));
-            let known: BTreeSet<_> = events.iter().filter_map(state).collect();
+            let covered: BTreeSet<_> = events.iter().filter_map(state).collect();
             let older = view.tasks().values().flat_map(reconstruct_task_events);
-            events.extend(older.filter(|event| state(event).is_some_and(|state| !known.contains(&state))));
+            events.extend(older.filter(|event| state(event).is_some_and(|state| !covered.contains(&state))));
         }
         events.retain(|event| event.time_ns >= since_ns && self.matches_event(view, event));
         sort_and_name_nodes(view, events)
@@ -222,7 +222,7 @@ fn nodes_down_notice<'a>(away: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// The name of a node that was lost with this event.
+/// The node's name, if this event marks a node as down.
 fn name_of_node_gone_down(event: &SwarmEvent) -> Option<&str> {
     let state = |facts: &Option<ObjectFacts>| match facts.as_ref()?.object.as_ref()? {
         Object::Node(node) => Some(node.state()),
@@ -269,28 +269,28 @@ mod tests {
         store.propose(vec![update(service)]).await.unwrap();
     }
 
-    fn replicas(answer: &WatchEventsResponse) -> Vec<Option<u64>> {
-        let facts = answer.events.iter().filter_map(|event| event.now.as_ref()?.object.as_ref());
+    fn replicas(response: &WatchEventsResponse) -> Vec<Option<u64>> {
+        let facts = response.events.iter().filter_map(|event| event.now.as_ref()?.object.as_ref());
         facts
             .filter_map(|object| if let Object::Service(service) = object { Some(service.replicas) } else { None })
             .collect()
     }
 
     #[tokio::test]
-    async fn who_comes_from_another_leader_goes_on_where_that_one_was() {
+    async fn swarm_event_watch_resumes_from_version_after_leader_change() {
         let (control, store) = control().await;
         let request = WatchEventsRequest::default();
         let mut first = control.watch_events(request.clone()).await.unwrap();
-        let begun = first.next().await.unwrap().unwrap();
-        assert!(begun.events.is_empty() && begun.version == store.view().version());
+        let initial = first.next().await.unwrap().unwrap();
+        assert!(initial.events.is_empty() && initial.version == store.view().version());
         scale(&store, 5).await;
-        let heard = first.next().await.unwrap().unwrap();
-        assert_eq!(replicas(&heard), [Some(5)]);
+        let received = first.next().await.unwrap().unwrap();
+        assert_eq!(replicas(&received), [Some(5)]);
         scale(&store, 6).await;
         control.stop.cancel();
         let (missed, end) = (first.next().await.unwrap(), first.next().await);
-        // Whether it was still told or not.
-        let last = missed.as_ref().map_or(heard.version, |missed| missed.version);
+        // The old leader may or may not have sent the last event.
+        let last = missed.as_ref().map_or(received.version, |missed| missed.version);
         assert!(end.is_none_or(|end| end.unwrap_err().kind() == ErrorKind::NoQuorum));
         scale(&store, 7).await;
         let (another, _) = super::super::tests::control().await;
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_service_is_followed_to_its_end_and_nobody_waits_for_a_node_that_is_down() {
+    async fn service_event_watch_ends_on_removal_and_does_not_wait_for_down_node() {
         let (control, store) = control().await;
         let request = |scope: EventScope, name: &str| WatchEventsRequest {
             scope: scope.into(),
@@ -313,19 +313,19 @@ mod tests {
         let task = Task { id: "t".into(), service_id: "svc1".into(), node_id: "m1".into(), status, ..Task::default() };
         store.propose(vec![create(task)]).await.unwrap();
         let mut events = control.watch_events(request(EventScope::Services, "web")).await.unwrap();
-        let past = events.next().await.unwrap().unwrap();
+        let history = events.next().await.unwrap().unwrap();
         assert_eq!(
-            (past.notice.as_str(), past.ids),
+            (history.notice.as_str(), history.ids),
             ("node host-m1 is down: its events are reported when it is back", vec!["svc1".to_owned()])
         );
-        let tasks: Vec<&TaskFacts> = past.events.iter().filter_map(task_facts_of_event).collect();
+        let tasks: Vec<&TaskFacts> = history.events.iter().filter_map(task_facts_of_event).collect();
         assert_eq!(tasks.iter().map(|task| task.node_name.as_str()).collect::<Vec<_>>(), ["host-m1"]);
         store.propose(vec![remove(ObjectKind::Task, "t"), remove(ObjectKind::Service, "svc1")]).await.unwrap();
         let last = events.next().await.unwrap().unwrap();
         assert_eq!(last.events.len(), 1, "{last:?}");
         assert!(events.next().await.is_none());
 
-        let kind = |answer: Result<Stream<WatchEventsResponse>, Error>| answer.err().map(|error| error.kind());
+        let kind = |response: Result<Stream<WatchEventsResponse>, Error>| response.err().map(|error| error.kind());
         let unknown = control.watch_events(request(EventScope::Services, "web")).await;
         assert_eq!(kind(unknown), Some(ErrorKind::NotFound));
         assert_eq!(kind(control.watch_events(request(EventScope::Objects, "web")).await), Some(ErrorKind::BadArgument));

@@ -58,8 +58,8 @@ struct AbandonGuard<'a>(Option<&'a Notify>);
 
 impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
-        if let Some(left) = self.0 {
-            left.notify_one();
+        if let Some(abandoned) = self.0 {
+            abandoned.notify_one();
         }
     }
 }
@@ -105,8 +105,8 @@ impl WriteScope<'_> {
         match (self, &action.action) {
             (
                 Self::BlobsCalled(name),
-                Some(Action::Create(Object { object: Some(object::Object::Blob(blob)), .. })),
-            ) => blob.annotations.as_ref().is_some_and(|annotations| annotations.name != name),
+                Some(Action::Create(Object { object: Some(object::Object::Blob(created)), .. })),
+            ) => created.annotations.as_ref().is_some_and(|annotations| annotations.name != name),
             _ => false,
         }
     }
@@ -152,9 +152,9 @@ impl ControlService {
         let allocates = need == WriteScope::Allocation;
         let request_id = idempotency::next_idempotency_key();
         let mut decide = |view: &View| {
-            if let Some(answer) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
+            if let Some(response) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
                 tracing::info!(request_id, "repeated request: returning the stored response");
-                return Decision::Answer(Ok(answer));
+                return Decision::Answer(Ok(response));
             }
             match decide(view) {
                 Ok((actions, result)) if !actions.is_empty() => {
@@ -163,7 +163,7 @@ impl ControlService {
                         Err(error) => Decision::Answer(Err(propose_error_to_api(&error.into()))),
                     }
                 }
-                answer => Decision::Answer(answer.map(|(_, result)| result)),
+                response => Decision::Answer(response.map(|(_, result)| result)),
             }
         };
         for _ in 0..ATTEMPTS {
@@ -175,29 +175,29 @@ impl ControlService {
             else {
                 continue;
             };
-            let mut decision = decide(batch.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
+            let mut decision = decide(batch.view_with_pending_actions(need, self.env.clock.now_ns()));
             if !batch.can_accept_decision(&decision) {
                 let allocation = self.commit_open_batch(&mut writing).await.filter(|_| allocates);
                 let Some(next) = self.join_or_open_batch(&mut writing, allocates, allocation).await? else { continue };
                 (batch, members) = next;
-                decision = decide(batch.view_with_pending_actions(need, self.surroundings.clock.now_ns()));
+                decision = decide(batch.view_with_pending_actions(need, self.env.clock.now_ns()));
             }
             let result = match decision {
                 Decision::Answer(_) => {
                     writing.batch = None;
                     // Without a commit, nothing proves that this manager is still the leader and up to date.
                     match decide(&*self.read_linearizable_view().await?) {
-                        Decision::Answer(answer) => {
-                            if let Err(refusal) = &answer {
+                        Decision::Answer(response) => {
+                            if let Err(refusal) = &response {
                                 writing.refused.record_rejection(request_id.clone(), refusal.clone());
                             }
-                            return answer;
+                            return response;
                         }
                         Decision::Change(..) => continue,
                     }
                 }
                 Decision::Change(actions, result) => {
-                    let name = if request_id.is_empty() { self.surroundings.chance.id() } else { request_id.clone() };
+                    let name = if request_id.is_empty() { self.env.chance.id() } else { request_id.clone() };
                     let done = RequestDone {
                         id: name,
                         answer: idempotency::encode_response(&result),
@@ -274,8 +274,8 @@ impl ControlService {
                     None if allocates => return Ok(None),
                     allocation => allocation,
                 };
-                // Without a majority nothing is submitted that would be committed when there is one again. What is decided on
-                // an older state than another leader's is never committed.
+                // Without a quorum, submit nothing that could be committed once the quorum returns. A decision based on older state than
+                // another leader's is never committed.
                 let view = if self.raft.as_ref().is_some_and(|raft| raft.is_leader()) {
                     self.store.view()
                 } else {
@@ -330,7 +330,7 @@ impl ControlService {
     /// Resolves proposals that were abandoned or got no quorum. The allocator is locked out until then.
     pub(super) async fn resolve_abandoned_proposals(&self) {
         loop {
-            self.left.notified().await;
+            self.abandoned.notified().await;
             loop {
                 let mut writing = self.writing.lock().await;
                 if self.resolve_pending_proposal(&mut writing.unresolved).await.is_ok() {
@@ -338,7 +338,7 @@ impl ControlService {
                     break;
                 }
                 drop(writing);
-                self.surroundings.clock.sleep(self.timing.scaled_millis(500)).await;
+                self.env.clock.sleep(self.timing.scaled_millis(500)).await;
             }
         }
     }
@@ -360,7 +360,7 @@ impl ControlService {
         transaction: StoreTransaction,
     ) -> Result<u64, ProposeError> {
         let before = unresolved.replace(transaction.clone());
-        let mut left = AbandonGuard(Some(&self.left));
+        let mut abandon_guard = AbandonGuard(Some(&self.abandoned));
         let outcome = self.store.submit(transaction).await;
         match &outcome {
             Ok(_) | Err(ProposeError::Conflict(_) | ProposeError::TooLarge { .. } | ProposeError::NotYet(_)) => {
@@ -373,7 +373,7 @@ impl ControlService {
             }
         }
         if unresolved.is_none() {
-            left.0 = None;
+            abandon_guard.0 = None;
         }
         outcome
     }

@@ -56,13 +56,13 @@ pub(super) async fn without_key<W: Future>(work: W) -> W::Output {
 }
 
 /// Encodes a response for storage.
-pub(super) fn encode_response(answer: &impl Serialize) -> String {
-    serde_json::to_string(answer).unwrap_or_default()
+pub(super) fn encode_response(response: &impl Serialize) -> String {
+    serde_json::to_string(response).unwrap_or_default()
 }
 
 /// Decodes the output of [`encode_response`] from any release; `None` if it cannot be decoded.
-pub(super) fn decode_response<T: DeserializeOwned>(answer: &str) -> Option<T> {
-    serde_json::from_str(answer).ok()
+pub(super) fn decode_response<T: DeserializeOwned>(response: &str) -> Option<T> {
+    serde_json::from_str(response).ok()
 }
 
 #[cfg(test)]
@@ -96,14 +96,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_answered_late_or_not_at_all_is_made_once() {
+    async fn retried_request_with_same_idempotency_key_is_applied_once() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let logs = LogBroker::new(store.clone(), AgentEnv::system(), stop.clone());
         let control =
             ControlService::new(store.clone(), None, logs, Timing::default(), AgentEnv::system(), stop.clone());
         let create = async |request: Request<CreateServiceRequest>| {
-            let answer = IdempotencyKey::from_request(&request).run_with_key(control.create_service(request)).await;
-            answer.map(|answer| answer.service.unwrap().id)
+            let response = IdempotencyKey::from_request(&request).run_with_key(control.create_service(request)).await;
+            response.map(|response| response.service.unwrap().id)
         };
         let first = create(request("a", "web")).await.unwrap();
         assert_eq!(create(request("a", "web")).await.unwrap(), first, "the same request");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_refused_is_not_carried_out_when_it_comes_again() {
+    async fn retry_of_rejected_request_with_same_key_is_rejected_again() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let logs = LogBroker::new(store.clone(), AgentEnv::system(), stop.clone());
         let control = ControlService::new(store, None, logs, Timing::default(), AgentEnv::system(), stop);

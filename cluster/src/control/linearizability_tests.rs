@@ -25,15 +25,15 @@ use crate::store::MemoryStore;
 const CLIENTS: usize = 5;
 const CALLS: usize = 12;
 
-/// Managers that take their time, answer before they have committed, or commit and do not answer.
+/// A store that is slow, responds before it has committed, or commits and loses the response.
 struct Slow {
     store: MemoryStore,
-    chance: Arc<SeededRng>,
+    rng: Arc<SeededRng>,
 }
 
 impl Slow {
     async fn pause(&self) {
-        for _ in 0..self.chance.number() % 4 {
+        for _ in 0..self.rng.number() % 4 {
             tokio::task::yield_now().await;
         }
     }
@@ -55,30 +55,30 @@ impl Store for Slow {
 
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
         self.pause().await;
-        let fate = self.chance.number() % 8;
-        if fate == 0 {
+        let fault = self.rng.number() % 8;
+        if fault == 0 {
             self.store.time_out_next_transaction();
         }
-        let answer = self.store.submit(transaction).await;
+        let result = self.store.submit(transaction).await;
         self.pause().await;
-        if fate == 1 { Err(ProposeError::NoQuorum) } else { answer }
+        if fault == 1 { Err(ProposeError::NoQuorum) } else { result }
     }
 }
 
-/// What is done to the one service, with the answer.
+/// An operation on the single service, with its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
-    /// With so many replicas. Whether there was none.
+    /// The replica count, and whether the service was created.
     Create(u64, Option<bool>),
-    /// To so many replicas. Whether there was one.
+    /// The new replica count, and whether the service existed.
     Scale(u64, Option<bool>),
-    /// Whether there was one.
+    /// Whether the service existed.
     Remove(Option<bool>),
-    /// Its replicas, if there is one.
+    /// The replica count, if the service exists.
     Read(Option<Option<u64>>),
 }
 
-/// One service: its replicas, if there is one.
+/// The model of a single service: its replica count, if it exists.
 struct OneService;
 
 impl Specification for OneService {
@@ -91,7 +91,7 @@ impl Specification for OneService {
 
     fn apply(call: &Call, state: &Self::State) -> (bool, Self::State) {
         match *call {
-            Call::Create(replicas, made) => (made == Some(state.is_none()), state.or(Some(replicas))),
+            Call::Create(replicas, created) => (created == Some(state.is_none()), state.or(Some(replicas))),
             Call::Scale(replicas, found) => (found == Some(state.is_some()), state.map(|_| replicas)),
             Call::Remove(found) => (found == Some(state.is_some()), None),
             Call::Read(read) => (read == Some(*state), *state),
@@ -115,30 +115,30 @@ fn named(name: &str, replicas: u64) -> ServiceSpec {
 
 struct Client {
     control: ControlService,
-    chance: Arc<SeededRng>,
+    rng: Arc<SeededRng>,
 }
 
 impl Client {
-    /// Sends the call again under the same name until it is answered, as a manager does that passes it on.
+    /// Retries the call with the same idempotency key until it gets a response, as a forwarding manager does.
     async fn send<Q: Clone, A>(
         &self,
         message: Q,
         call: impl AsyncFn(Request<Q>) -> Result<A, Error>,
     ) -> Result<A, Error> {
-        let name = self.chance.id();
+        let name = self.rng.id();
         loop {
             let mut request = Request::new(message.clone());
             request.metadata_mut().insert(REQUEST_METADATA, name.parse().unwrap());
             match idempotency::IdempotencyKey::from_request(&request).run_with_key(call(request)).await {
                 Err(error) if error.kind() == ErrorKind::NoQuorum => tokio::task::yield_now().await,
-                answer => return answer,
+                result => return result,
             }
         }
     }
 
     async fn found(&self) -> Option<crate::api::Service> {
         let request = GetServiceRequest { r#ref: "web".into() };
-        self.control.get_service(Request::new(request)).await.ok().and_then(|answer| answer.service)
+        self.control.get_service(Request::new(request)).await.ok().and_then(|response| response.service)
     }
 
     async fn scale(&self, replicas: u64) -> bool {
@@ -156,13 +156,13 @@ impl Client {
         false
     }
 
-    async fn answer(&self, call: Call) -> Call {
+    async fn perform(&self, call: Call) -> Call {
         match call {
             Call::Create(replicas, _) => {
                 let create = CreateServiceRequest { spec: Some(spec(replicas)) };
-                let made = self.send(create, async |request| self.control.create_service(request).await).await;
-                assert!(made.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Conflict));
-                Call::Create(replicas, Some(made.is_ok()))
+                let created = self.send(create, async |request| self.control.create_service(request).await).await;
+                assert!(created.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Conflict));
+                Call::Create(replicas, Some(created.is_ok()))
             }
             Call::Scale(replicas, _) => Call::Scale(replicas, Some(self.scale(replicas).await)),
             Call::Remove(_) => {
@@ -180,8 +180,8 @@ impl Client {
     }
 
     fn next(&self) -> Call {
-        let replicas = self.chance.number() % 100;
-        match self.chance.number() % 8 {
+        let replicas = self.rng.number() % 100;
+        match self.rng.number() % 8 {
             0 | 1 => Call::Create(replicas, None),
             2 | 3 => Call::Scale(replicas, None),
             4 => Call::Remove(None),
@@ -192,49 +192,49 @@ impl Client {
 
 /// Clients of one control API over [`Slow`] managers.
 fn clients(seed: u64, count: usize) -> (Vec<Client>, Arc<Slow>) {
-    let chance = Arc::new(SeededRng::new(seed));
-    let store = Arc::new(Slow { store: MemoryStore::new(), chance: chance.clone() });
-    let given = AgentEnv { chance: chance.clone(), ..AgentEnv::system() };
+    let rng = Arc::new(SeededRng::new(seed));
+    let store = Arc::new(Slow { store: MemoryStore::new(), rng: rng.clone() });
+    let env = AgentEnv { chance: rng.clone(), ..AgentEnv::system() };
     let stop = CancellationToken::new();
-    let logs = LogBroker::new(store.clone(), given.clone(), stop.clone());
-    let control = ControlService::new(store.clone(), None, logs, Timing::default(), given, stop);
-    let client = || Client { control: control.clone(), chance: chance.clone() };
+    let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
+    let control = ControlService::new(store.clone(), None, logs, Timing::default(), env, stop);
+    let client = || Client { control: control.clone(), rng: rng.clone() };
     (std::iter::repeat_with(client).take(count).collect(), store)
 }
 
 #[tokio::test]
-async fn who_writes_at_the_same_time_is_committed_together() {
+async fn concurrent_control_writes_are_committed_in_batches() {
     let (clients, store) = clients(1, 100);
-    let made = clients.iter().enumerate().map(|(number, client)| {
+    let creates = clients.iter().enumerate().map(|(number, client)| {
         let create = CreateServiceRequest { spec: Some(named(&format!("web{number}"), 1)) };
         client.send(create, async |request| client.control.create_service(request).await)
     });
-    assert!(futures::future::join_all(made).await.iter().all(Result::is_ok));
+    assert!(futures::future::join_all(creates).await.iter().all(Result::is_ok));
     assert_eq!(store.view().services().len(), 100);
     assert!(store.view().version() <= 10, "{} transactions", store.view().version());
 }
 
 #[tokio::test]
-async fn of_those_who_want_a_name_in_one_round_one_gets_it() {
+async fn only_one_create_of_same_config_name_in_batch_succeeds() {
     let (clients, store) = clients(1, 60);
-    let made = clients.iter().enumerate().map(|(number, client)| {
+    let created = clients.iter().enumerate().map(|(number, client)| {
         let annotations = Some(Annotations { name: format!("c{}", number / 3), ..Annotations::default() });
         let (kind, data) = (BlobKind::Config.into(), "x".into());
         let create = CreateBlobRequest { kind, annotations, data, ..CreateBlobRequest::default() };
         client.send(create, async |request| client.control.create_blob(request).await)
     });
-    let made = futures::future::join_all(made).await.into_iter().flatten().count();
-    assert_eq!((made, store.view().blobs().len()), (20, 20));
+    let created = futures::future::join_all(created).await.into_iter().flatten().count();
+    assert_eq!((created, store.view().blobs().len()), (20, 20));
 }
 
 #[tokio::test]
-async fn what_nobody_waits_for_any_more_is_in_nobodys_way() {
+async fn cancelled_control_write_does_not_block_other_writers() {
     let (clients, store) = clients(2, 3);
     let create = |client: &Client, name: &str| {
         let (control, spec) = (client.control.clone(), Some(named(name, 1)));
         async move { control.create_service(Request::new(CreateServiceRequest { spec })).await }
     };
-    // Each is left at another moment: before it has decided, before anybody has submitted it, and later.
+    // Cancel a call at a different point each time: before it has decided, before it is submitted, and later.
     for steps in 0..12 {
         let mut first = Box::pin(create(&clients[0], &format!("first{steps}")).fuse());
         let mut second = Box::pin(create(&clients[1], &format!("second{steps}")).fuse());
@@ -254,12 +254,12 @@ async fn what_nobody_waits_for_any_more_is_in_nobodys_way() {
     }
 }
 
-/// A majority that takes what it is given, and does not say so until it is asked again.
+/// A store that accepts a transaction, but confirms it only when it is queried again.
 struct Silent {
     store: MemoryStore,
-    /// It does not even say that it is late.
+    /// Hang instead of reporting a timeout.
     hangs: bool,
-    asked: AtomicU64,
+    calls: AtomicU64,
 }
 
 #[async_trait]
@@ -277,42 +277,42 @@ impl Store for Silent {
     }
 
     async fn submit(&self, transaction: StoreTransaction) -> Result<u64, ProposeError> {
-        let is_first = self.asked.fetch_add(1, Ordering::SeqCst) == 0;
+        let is_first = self.calls.fetch_add(1, Ordering::SeqCst) == 0;
         if is_first {
             self.store.time_out_next_transaction();
         }
-        let answer = self.store.submit(transaction).await;
-        if is_first && self.hangs { std::future::pending().await } else { answer }
+        let result = self.store.submit(transaction).await;
+        if is_first && self.hangs { std::future::pending().await } else { result }
     }
 }
 
 #[tokio::test]
-async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
+async fn allocation_lock_is_held_until_uncertain_commit_is_resolved() {
     for hangs in [false, true] {
-        let store = Arc::new(Silent { store: MemoryStore::new(), hangs, asked: AtomicU64::default() });
-        let (given, stop) = (AgentEnv::system(), CancellationToken::new());
-        let logs = LogBroker::new(store.clone(), given.clone(), stop.clone());
-        let control = ControlService::new(store.clone(), None, logs, Timing::scaled(0.01), given, stop.clone());
+        let store = Arc::new(Silent { store: MemoryStore::new(), hangs, calls: AtomicU64::default() });
+        let (env, stop) = (AgentEnv::system(), CancellationToken::new());
+        let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
+        let control = ControlService::new(store.clone(), None, logs, Timing::scaled(0.01), env, stop.clone());
         let creating = tokio::spawn({
             let (control, spec) = (control.clone(), Some(named("web", 1)));
             async move { control.create_service(Request::new(CreateServiceRequest { spec })).await }
         });
-        while store.asked.load(Ordering::SeqCst) == 0 {
+        while store.calls.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
         if hangs {
-            // The client hangs up.
+            // The client disconnects.
             creating.abort();
         }
-        let answer = creating.await;
+        let result = creating.await;
         assert_eq!(
-            answer.ok().and_then(Result::err).map(|error| error.kind()),
+            result.ok().and_then(Result::err).map(|error| error.kind()),
             (!hangs).then_some(ErrorKind::NoQuorum)
         );
-        let turn = control.allocation_lock();
-        assert!(turn.try_lock().is_err(), "what the service was given may be given to another");
+        let lock = control.allocation_lock();
+        assert!(lock.try_lock().is_err(), "what the service was given may be given to another");
         let running = tokio::spawn(control.resolve_proposals_until_stopped());
-        drop(turn.lock().await);
+        drop(lock.lock().await);
         assert_eq!(store.view().services().len(), 1, "it was committed before");
         stop.cancel();
         running.await.unwrap();
@@ -321,7 +321,7 @@ async fn the_allocator_has_no_turn_before_it_is_known_what_was_given_out() {
 
 /// A control service whose first submission never returns.
 fn control_with_hanging_store() -> ControlService {
-    let store = Arc::new(Silent { store: MemoryStore::new(), hangs: true, asked: AtomicU64::default() });
+    let store = Arc::new(Silent { store: MemoryStore::new(), hangs: true, calls: AtomicU64::default() });
     let (env, stop) = (AgentEnv::system(), CancellationToken::new());
     let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
     ControlService::new(store, None, logs, Timing::scaled(0.01), env, stop)
@@ -348,7 +348,7 @@ async fn waiting_for_the_allocation_lock_ends_when_leadership_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_batch_does_not_invert_the_lock_order() {
     let control = control_with_hanging_store();
-    let [mut submitter, mut member, mut waiting, mut late] =
+    let [mut submitter, mut member, mut waiting, mut latecomer] =
         ["a", "b", "c", "d"].map(|name| Box::pin(create_named(&control, name)));
     let mut resolver = Box::pin(control.resolve_abandoned_proposals());
     macro_rules! step {
@@ -361,11 +361,11 @@ async fn an_abandoned_batch_does_not_invert_the_lock_order() {
     step!(submitter member);
     drop(writer);
     // The write lock's queue becomes: member (joins the batch), submitter, resolver, late, member.
-    control.left.notify_one();
-    step!(submitter resolver late member submitter);
+    control.abandoned.notify_one();
+    step!(submitter resolver latecomer member submitter);
     drop(submitter);
-    // The resolver passes the allocation lock to `waiting`, and the write lock to `late`.
-    let calls = futures::future::try_join_all([late, waiting, member]);
+    // The resolver passes the allocation lock to `waiting`, and the write lock to `latecomer`.
+    let calls = futures::future::try_join_all([latecomer, waiting, member]);
     tokio::select! {
         () = resolver => unreachable!("the resolver never returns"),
         responses = tokio::time::timeout(std::time::Duration::from_secs(60), calls) => {
@@ -385,8 +385,8 @@ fn check(seed: u64) {
                 for _ in 0..CALLS {
                     let call = client.next();
                     actions.lock().unwrap().push((number, Action::Call(call)));
-                    let answer = client.answer(call).await;
-                    actions.lock().unwrap().push((number, Action::Response(answer)));
+                    let response = client.perform(call).await;
+                    actions.lock().unwrap().push((number, Action::Response(response)));
                     tokio::task::yield_now().await;
                 }
             }

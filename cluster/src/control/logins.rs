@@ -40,9 +40,9 @@ pub(super) fn store_credentials(
         return Ok(None);
     }
     let name = registry_account_name(&header, spec)?;
-    let known = refs::blob_by_name(view, BlobKind::Login, &name);
-    let login = match known {
-        Some(known) => Blob::clone(known),
+    let existing = refs::blob_by_name(view, BlobKind::Login, &name);
+    let login = match existing {
+        Some(existing) => Blob::clone(existing),
         None => Blob {
             id: id().into(),
             kind: BlobKind::Login,
@@ -52,15 +52,18 @@ pub(super) fn store_credentials(
     };
     login.id.as_str().clone_into(&mut spec.task.container.registry_login);
     let login = with_new_credentials(login, header.as_bytes(), now_ns);
-    Ok(login.map(|login| if known.is_some() { update(login) } else { create(login) }))
+    Ok(login.map(|login| if existing.is_some() { update(login) } else { create(login) }))
 }
 
 /// Clears a reference to credentials that are gone, or are for another registry.
 pub(super) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
     let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
-    let known = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
+    let stored = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
     // The password must not be sent to another registry.
-    if known.and_then(|login| login.name().rsplit_once('@')).is_none_or(|(_, of)| of != registry_host(image)) {
+    if stored
+        .and_then(|login| login.name().rsplit_once('@'))
+        .is_none_or(|(_, registry)| registry != registry_host(image))
+    {
         registry_login.clear();
     }
 }
@@ -91,9 +94,9 @@ pub(super) fn update_registry_password(
         let (account, registry) = other.rsplit_once('@')?;
         Some(name.rsplit_once('@')? == (account.rsplit_once(':')?.0, registry))
     };
-    let is_meant = |other: &str| other == name || is_of_service(other).unwrap_or_default();
+    let is_match = |other: &str| other == name || is_of_service(other).unwrap_or_default();
     let mut logins =
-        refs::list_secrets_or_configs(view, BlobKind::Login).filter(|login| is_meant(login.name())).peekable();
+        refs::list_secrets_or_configs(view, BlobKind::Login).filter(|login| is_match(login.name())).peekable();
     if logins.peek().is_none() {
         return Err(Error::not_found(format!("no service uses the registry credentials {name}")));
     }
@@ -114,12 +117,12 @@ pub(super) fn remove_unused_credentials<'a>(
     let pulls = |task: &Task, id: &str| {
         task.is_desired_to_run() && !task.has_completed() && task.spec.container.registry_login == id
     };
-    // Others have such tasks only while they are being updated.
-    let is_under_way = move |service: &&Service| is_changed(service) || service.phase() != Phase::Idle;
+    // Unchanged services have tasks with old credentials only during an update.
+    let is_updating = move |service: &&Service| is_changed(service) || service.phase() != Phase::Idle;
     let is_used = move |id: &str| {
         let has_task = |service: &Service| view.tasks_of_service(&service.id).any(|task| pulls(task, id));
         services().any(|service| service.uses_registry_login(id))
-            || services().filter(is_under_way).any(has_task)
+            || services().filter(is_updating).any(has_task)
             || !view.versions_kept_by_releases(id).is_empty()
     };
     let unused = refs::list_secrets_or_configs(view, BlobKind::Login).filter(move |login| !is_used(&login.id));

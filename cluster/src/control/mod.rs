@@ -89,7 +89,7 @@ pub(crate) use services::count_service_tasks;
 
 type Stream<T> = BoxStream<'static, Result<T, Error>>;
 
-/// The service `Control`.
+/// The `Control` gRPC service.
 #[derive(Clone)]
 pub(crate) struct ControlService {
     store: Arc<dyn Store>,
@@ -104,13 +104,13 @@ pub(crate) struct ControlService {
     /// Absent if the executor does not support DNS-01.
     dns: Option<Arc<dyn DnsClient>>,
     logs: LogBroker,
-    looks: UsageHub,
+    usage_hub: UsageHub,
     timing: Timing,
-    surroundings: AgentEnv,
+    env: AgentEnv,
     streams: Arc<StreamTasks>,
     writing: Arc<tokio::sync::Mutex<group_commit::WriteState>>,
     /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
-    left: Arc<tokio::sync::Notify>,
+    abandoned: Arc<tokio::sync::Notify>,
     /// Held by calls that allocate addresses or ports. Never awaited while `writing` is held.
     allocation_lock: AllocationLock,
     /// Only in a dry run: avoids reading a network's addresses again for each created service.
@@ -120,16 +120,16 @@ pub(crate) struct ControlService {
 }
 
 impl ControlService {
-    /// Over the leader's store. Its streams end with `stop`.
+    /// Creates the service on the leader's store. Its streams end when `stop` is cancelled.
     pub(crate) fn new(
         store: Arc<dyn Store>,
         raft: Option<Arc<RaftNode>>,
         logs: LogBroker,
         timing: Timing,
-        surroundings: AgentEnv,
+        env: AgentEnv,
         stop: CancellationToken,
     ) -> Self {
-        let streams = Arc::new(StreamTasks::new(surroundings.clock.clone()));
+        let streams = Arc::new(StreamTasks::new(env.clock.clone()));
         Self {
             store,
             raft,
@@ -138,12 +138,12 @@ impl ControlService {
             webhooks: None,
             dns: None,
             logs,
-            looks: UsageHub::default(),
+            usage_hub: UsageHub::default(),
             timing,
-            surroundings,
+            env,
             streams,
             writing: Arc::default(),
-            left: Arc::default(),
+            abandoned: Arc::default(),
             allocation_lock: AllocationLock::default(),
             trial_addresses: None,
             routes: Arc::default(),
@@ -162,8 +162,8 @@ impl ControlService {
     }
 
     /// Sets the registry through which nodes report their tasks' resource usage.
-    pub(crate) fn with_usage_watchers(self, looks: UsageHub) -> Self {
-        Self { looks, ..self }
+    pub(crate) fn with_usage_watchers(self, usage_hub: UsageHub) -> Self {
+        Self { usage_hub, ..self }
     }
 
     /// The lock that the allocator must also hold while it allocates addresses and ports.
@@ -207,10 +207,10 @@ fn propose_error_to_api(error: &ProposeError) -> Error {
 }
 
 /// The error for an update that is based on an outdated version.
-fn out_of_sequence_error(what: &str) -> Error {
-    let words =
-        format!("update out of sequence: {what} was changed since it was read: read it again, and repeat the change");
-    Error::new(ErrorKind::OutOfSequence, words)
+fn out_of_sequence_error(object: &str) -> Error {
+    let message =
+        format!("update out of sequence: {object} was changed since it was read: read it again, and repeat the change");
+    Error::new(ErrorKind::OutOfSequence, message)
 }
 
 /// A stream as gRPC sends it.

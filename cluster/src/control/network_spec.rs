@@ -46,13 +46,13 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     if spec.ipam.len() > 1 {
         check_multiple_subnets(view, spec)?;
     }
-    // What the allocator chooses, it has compared with the others.
+    // Only explicit subnets need checking: the allocator avoids overlaps in those it chooses.
     if !spec.ipam.is_empty() {
-        // One that the allocator has not seen yet is going to have what it asks for.
+        // A network that the allocator has not processed yet will get the subnets in its spec.
         let both =
             live().flat_map(|network| [&network.ipam, &network.spec.ipam].map(|ipam| (&ipam[..], network.name())));
-        let taken = subnet::subnets_with_network_names(both);
-        subnet::validate_network_subnets(&spec.ipam, name, taken).map_err(|error| match error {
+        let in_use = subnet::subnets_with_network_names(both);
+        subnet::validate_network_subnets(&spec.ipam, name, in_use).map_err(|error| match error {
             SubnetError::Taken { .. } => Error::conflict(format!("invalid pool request: {error}")),
             _ => invalid_argument_error(error.to_string()),
         })?;
@@ -156,15 +156,15 @@ fn check_node_route_overlap(view: &View, config: &IpamConfig) -> Result<(), Erro
 
 /// The node's routes, without default routes. VPNs set a pair of /1 routes as a default route.
 fn non_default_routes(node: &Node) -> impl Iterator<Item = Ipv4Net> {
-    let routes = node.description.iter().flat_map(|known| &known.routes);
+    let routes = node.description.iter().flat_map(|description| &description.routes);
     routes.filter_map(|route| route.parse::<Ipv4Net>().ok()).filter(|route| route.prefix_len() > 1)
 }
 
-/// Describes a route conflict of a node that joined after the networks were created; its tasks keep running. `taken`
+/// Describes a route conflict of a node that joined after the networks were created; its tasks keep running. `subnets`
 /// holds the networks' subnets.
-pub(super) fn describe_route_conflict(node: &Node, taken: &[(Ipv4Net, &str)]) -> Option<String> {
+pub(super) fn describe_route_conflict(node: &Node, subnets: &[(Ipv4Net, &str)]) -> Option<String> {
     non_default_routes(node).find_map(|route| {
-        let (subnet, network) = taken.iter().find(|(subnet, _)| subnet::subnets_overlap(&route, subnet))?;
+        let (subnet, network) = subnets.iter().find(|(subnet, _)| subnet::subnets_overlap(&route, subnet))?;
         Some(format!("subnet {subnet} of network {network} overlaps with {route}, which the node reaches elsewhere"))
     })
 }
@@ -194,18 +194,18 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn a_node_that_reaches_a_subnet_elsewhere_is_told_of() {
+    fn node_route_overlapping_network_subnet_is_reported() {
         let routes = ["0.0.0.0/1", "10.0.0.0/16"].map(str::to_owned).to_vec();
         let description = Some(NodeDescription { routes, ..NodeDescription::default() });
         let node = Node { description, ..Node::default() };
         let subnets = ["10.1.0.0/24", "10.0.3.0/24"].map(|subnet| (subnet.parse::<Ipv4Net>().unwrap(), "app"));
         assert_eq!(describe_route_conflict(&node, &subnets[..1]), None);
-        let told = describe_route_conflict(&node, &subnets).unwrap();
-        assert!(told.starts_with("subnet 10.0.3.0/24 of network app overlaps with 10.0.0.0/16,"), "{told}");
+        let warning = describe_route_conflict(&node, &subnets).unwrap();
+        assert!(warning.starts_with("subnet 10.0.3.0/24 of network app overlaps with 10.0.0.0/16,"), "{warning}");
     }
 
     #[test]
-    fn a_network_that_no_node_could_carry_is_refused() {
+    fn swarm_network_with_invalid_options_or_subnets_is_rejected() {
         let mut view = View::default();
         let ipam = |subnet: &str| vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
         let spec = |name: &str| NetworkSpec {
@@ -252,10 +252,10 @@ mod tests {
         }
         let several = |other: &str| [ipam("10.0.2.0/24"), ipam(other)].concat();
         assert_eq!(check(&|spec| spec.ipam = several("10.0.3.0/24")), Ok(()));
-        for (other, words) in
+        for (other, expected) in
             [("10.0.2.8/29", "overlaps with 10.0.2.0/24 of network web"), ("", "name each with --subnet")]
         {
-            assert!(check(&|spec| spec.ipam = several(other)).unwrap_err().contains(words), "{other}");
+            assert!(check(&|spec| spec.ipam = several(other)).unwrap_err().contains(expected), "{other}");
         }
         let of_the_mesh = |spec: &mut NetworkSpec| (spec.ingress, spec.ipam) = (true, several("10.0.3.0/24"));
         assert!(check(&of_the_mesh).unwrap_err().contains("can have only one subnet"));

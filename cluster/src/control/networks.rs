@@ -29,35 +29,37 @@ impl ControlService {
 
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
-    pub(super) async fn wait_for_conflicting_removals(&self, asked: &NetworkSpec) -> Result<(), Error> {
-        let wanted = subnet::subnets_with_network_names(std::iter::once((asked.ipam.as_slice(), "")));
+    pub(super) async fn wait_for_conflicting_removals(&self, spec: &NetworkSpec) -> Result<(), Error> {
+        let requested = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
         let holder = |view: &View| {
-            let going = view.networks().values().filter(|network| network.pending_delete);
-            let mut held =
-                subnet::subnets_with_network_names(going.map(|network| (network.ipam.as_slice(), network.name())))
+            let deleting = view.networks().values().filter(|network| network.pending_delete);
+            let mut occupied =
+                subnet::subnets_with_network_names(deleting.map(|network| (network.ipam.as_slice(), network.name())))
                     .into_iter();
-            let found = held.find(|(held, _)| wanted.iter().any(|(wanted, _)| subnet::subnets_overlap(held, wanted)));
+            let found = occupied.find(|(occupied, _)| {
+                requested.iter().any(|(requested, _)| subnet::subnets_overlap(occupied, requested))
+            });
             let in_use = found.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));
             in_use.or_else(|| {
                 Some(format!(
                     "the routing mesh has network {}",
-                    ingress_being_removed(view).filter(|_| asked.ingress)?.name()
+                    ingress_being_removed(view).filter(|_| spec.ingress)?.name()
                 ))
             })
         };
         let mut views = self.store.watch();
         let waiting = views.wait_for(|view| holder(view).is_none());
-        let _ = self.surroundings.clock.timeout(self.timing.proposal_timeout(), waiting).await;
+        let _ = self.env.clock.timeout(self.timing.proposal_timeout(), waiting).await;
         let Some(in_use) = holder(&self.store.view()) else { return Ok(()) };
         Err(Error::in_use(format!("{in_use}, which is being removed: try again when its tasks have stopped")))
     }
 
     /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
-        let id = self.surroundings.chance.id();
-        let made = self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
+        let id = self.env.chance.id();
+        let created = self.decide_and_commit(|view| Ok((vec![create(new_network(view, &id, &request)?)], id.clone())));
         // Differs from `id` if the request is a retry.
-        made.await
+        created.await
     }
 
     pub(super) async fn list_networks(&self, _: Request<ListNetworksRequest>) -> Result<ListNetworksResponse, Error> {
@@ -69,20 +71,20 @@ impl ControlService {
     pub(super) async fn get_network(&self, request: Request<GetNetworkRequest>) -> Result<GetNetworkResponse, Error> {
         let view = self.read_linearizable_view().await?;
         let network = refs::resolve_network(&view, &request.into_inner().r#ref)?;
-        let lacking = view.nodes().values().filter(|node| node.has_network_failure(&network.id));
+        let failed_nodes = view.nodes().values().filter(|node| node.has_network_failure(&network.id));
         let nodes: BTreeMap<&NodeId, &Arc<Node>> =
-            view.nodes_of_network(&network.id).chain(lacking).map(|node| (&node.id, node)).collect();
-        let taken = subnet::subnets_with_network_names(std::iter::once((network.ipam.as_slice(), network.name())));
-        let shown = |node: &Arc<Node>| {
+            view.nodes_of_network(&network.id).chain(failed_nodes).map(|node| (&node.id, node)).collect();
+        let subnets = subnet::subnets_with_network_names(std::iter::once((network.ipam.as_slice(), network.name())));
+        let to_response_node = |node: &Arc<Node>| {
             let mut node = Node::clone(node);
-            if let Some(clash) = network_spec::describe_route_conflict(&node, &taken) {
+            if let Some(clash) = network_spec::describe_route_conflict(&node, &subnets) {
                 let report = node.network_report.get_or_insert_default();
                 report.failures.entry(network.id.to_string()).or_insert(clash);
             }
             node.into()
         };
         Ok(GetNetworkResponse {
-            nodes: nodes.into_values().map(shown).collect(),
+            nodes: nodes.into_values().map(to_response_node).collect(),
             network: Some(Network::clone(&network).into()),
             ..GetNetworkResponse::default()
         })
@@ -114,7 +116,7 @@ impl ControlService {
             view.networks().get(id).is_none_or(|network| !network.is_overlay() || is_decided(network))
         };
         let waiting = views.wait_for(|view| decided(view));
-        let _ = self.surroundings.clock.timeout(self.timing.proposal_timeout(), waiting).await;
+        let _ = self.env.clock.timeout(self.timing.proposal_timeout(), waiting).await;
         let view = self.store.view();
         let Some(network) = view.networks().get(id) else {
             return Err(Error::not_found(format!("network {id} not found")));
@@ -149,9 +151,9 @@ fn is_task_live(task: &Task) -> bool {
 
 /// The ingress network that is being removed, while nodes still have it for stopping tasks.
 fn ingress_being_removed(view: &View) -> Option<&Arc<Network>> {
-    let answers = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
-    let mut going = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
-    going.find(|network| view.tasks_of_network(&network.id).any(|task| is_task_live(task) && answers(task)))
+    let is_node_up = |task: &Task| view.node_of(task).is_some_and(|node| !node.is_down());
+    let mut deleting = view.networks().values().filter(|network| network.spec.ingress && network.pending_delete);
+    deleting.find(|network| view.tasks_of_network(&network.id).any(|task| is_task_live(task) && is_node_up(task)))
 }
 
 fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
@@ -180,13 +182,13 @@ fn check_network_unused(view: &View, network: &Network) -> Result<(), Error> {
         let needs_ingress = !spec.routes.is_empty() || spec.endpoint.ports.iter().any(|port| port.is_ingress());
         network.spec.ingress && needs_ingress || spec.task.networks.iter().any(|it| it.target == *network.id)
     })?;
-    // Tasks that are on their way out do not hold the network: it goes when the last of them has gone.
-    let stays = |task: &Task| {
+    // Tasks that are shutting down do not block the removal: the network is deleted after the last of them.
+    let blocks_removal = |task: &Task| {
         is_task_live(task)
             && task.desired_state < TaskState::Shutdown
             && live().any(|service| service.id == task.service_id)
     };
-    if let Some(task) = view.tasks_of_network(&network.id).find(|task| stays(task)) {
+    if let Some(task) = view.tasks_of_network(&network.id).find(|task| blocks_removal(task)) {
         let service = view.services().get(&task.service_id).map(|service| service.name()).unwrap_or_default();
         return Err(Error::in_use(format!(
             "network {name} is in use by task {} of service {service}: `service update --force` replaces it",

@@ -19,11 +19,11 @@ use crate::store::{View, remove, update};
 impl ControlService {
     pub(super) async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<ListNodesResponse, Error> {
         let view = self.read_linearizable_view().await?;
-        let taken = used_subnets(&view);
-        let shown = |node: &Arc<Node>| {
-            with_route_conflict(self.with_raft_status(node), network_spec::describe_route_conflict(node, &taken))
+        let subnets = used_subnets(&view);
+        let to_response_node = |node: &Arc<Node>| {
+            with_route_conflict(self.with_raft_status(node), network_spec::describe_route_conflict(node, &subnets))
         };
-        Ok(ListNodesResponse { nodes: view.nodes().values().map(shown).collect() })
+        Ok(ListNodesResponse { nodes: view.nodes().values().map(to_response_node).collect() })
     }
 
     pub(super) async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<GetNodeResponse, Error> {
@@ -95,7 +95,7 @@ impl ControlService {
                 let mut actions = vec![remove(ObjectKind::Node, node.id.as_str())];
                 if let Some(cluster) = view.cluster() {
                     let mut cluster = Cluster::clone(cluster);
-                    let now_ns = self.surroundings.clock.now_ns();
+                    let now_ns = self.env.clock.now_ns();
                     let now = now_ns / SECOND_NS;
                     cluster.blacklisted_nodes.retain(|_, until| *until > now);
                     cluster.blacklisted_nodes.insert(node.id.clone(), certificate_blacklist_expiry(&cluster, now_ns));
@@ -112,10 +112,10 @@ impl ControlService {
         let mut views = self.store.watch();
         let is_through =
             |view: &Arc<View>| !refs::resolve_node(view, reference).is_ok_and(|node| is_being_demoted(&node));
-        // Cancel safe: both arms only wait. Where this manager leads no more, perhaps for being demoted, the next one waits.
+        // Cancel safe: both arms only wait. If this manager loses leadership, perhaps through this demotion, the next leader waits instead.
         tokio::select! {
             () = self.stop.cancelled() => {}
-            _ = self.surroundings.clock.timeout(self.timing.request_timeout(), views.wait_for(is_through)) => {}
+            _ = self.env.clock.timeout(self.timing.request_timeout(), views.wait_for(is_through)) => {}
         }
     }
 
@@ -127,13 +127,13 @@ impl ControlService {
             return;
         }
         let is_promoted = |other: &Node| {
-            let is_wanted = other.spec.desired_role == NodeRole::Manager && other.manager_status.is_none();
-            is_wanted && other.status.state == NodeState::Ready
+            let is_pending_manager = other.spec.desired_role == NodeRole::Manager && other.manager_status.is_none();
+            is_pending_manager && other.status.state == NodeState::Ready
         };
         let mut views = self.store.watch();
         let all_vote = views.wait_for(|view| !view.nodes().values().any(|other| is_promoted(other)));
         // A manager that does not become a voter in time is not counted.
-        let _ = self.surroundings.clock.timeout(self.timing.request_timeout(), all_vote).await;
+        let _ = self.env.clock.timeout(self.timing.request_timeout(), all_vote).await;
         raft.wait_for_voters().await;
     }
 
@@ -143,8 +143,8 @@ impl ControlService {
 
     fn check_demotion(&self, view: &View, node: &Node) -> Result<(), Error> {
         // A node that never registered, because its `join` was interrupted, does not count as a manager.
-        let leads = |other: &Node| other.spec.desired_role == NodeRole::Manager && other.description.is_some();
-        let others = view.nodes().values().filter(|other| other.id != node.id && leads(other));
+        let can_lead = |other: &Node| other.spec.desired_role == NodeRole::Manager && other.description.is_some();
+        let others = view.nodes().values().filter(|other| other.id != node.id && can_lead(other));
         if others.count() == 0 {
             return Err(Error::conflict(
                 "attempting to demote the last manager of the swarm: promote another node first (\"skep node promote\")",

@@ -13,20 +13,20 @@ impl ControlService {
     pub(super) async fn watch_swarm(&self, request: WatchSwarmRequest) -> Result<Stream<WatchSwarmResponse>, Error> {
         self.read_linearizable_view().await?;
         let control = self.clone();
-        let tell = move |before: Option<&View>, view: &View| {
-            let mut told = match before {
+        let build_response = move |before: Option<&View>, view: &View| {
+            let mut response = match before {
                 Some(before) => swarm_changes_since(before, view)?,
                 None => full_snapshot(view),
             };
-            for node in &mut told.nodes {
-                if let Some(known) = view.nodes().get(node.id.as_str()) {
-                    *node = control.with_raft_status(known);
+            for node in &mut response.nodes {
+                if let Some(stored) = view.nodes().get(node.id.as_str()) {
+                    *node = control.with_raft_status(stored);
                 }
             }
-            Some(told)
+            Some(response)
         };
-        let told = self.spawn_watch_stream(tell, |_| false);
-        Ok(if request.parts { chunking::split_responses(told) } else { told })
+        let response = self.spawn_watch_stream(build_response, |_| false);
+        Ok(if request.parts { chunking::split_responses(response) } else { response })
     }
 }
 
@@ -46,7 +46,7 @@ fn full_snapshot(view: &View) -> WatchSwarmResponse {
 fn swarm_changes_since(before: &View, view: &View) -> Option<WatchSwarmResponse> {
     let Some(changed) = view.objects_changed_since(before.version()) else { return Some(full_snapshot(view)) };
     let mut gone_ids = Vec::new();
-    let news = WatchSwarmResponse {
+    let delta = WatchSwarmResponse {
         changes: true,
         nodes: collect_changed_objects(view.nodes(), &changed.nodes, |_| true, &mut gone_ids),
         services: collect_changed_objects(
@@ -65,22 +65,22 @@ fn swarm_changes_since(before: &View, view: &View) -> Option<WatchSwarmResponse>
         gone_ids,
         more: false,
     };
-    let is_same = news == WatchSwarmResponse { changes: true, ..WatchSwarmResponse::default() };
-    (!is_same).then_some(news)
+    let is_same = delta == WatchSwarmResponse { changes: true, ..WatchSwarmResponse::default() };
+    (!is_same).then_some(delta)
 }
 
-/// The objects among `ids` that users can see; the other IDs go to `gone`.
+/// The objects among `ids` that users can see; the other IDs go to `removed_ids`.
 fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
     table: &Table<K, V>,
     ids: &BTreeSet<K>,
-    is_there: impl Fn(&V) -> bool,
-    gone: &mut Vec<String>,
+    is_live: impl Fn(&V) -> bool,
+    removed_ids: &mut Vec<String>,
 ) -> Vec<T> {
     let mut found = Vec::new();
     for id in ids {
-        match table.get(id).filter(|object| is_there(object)) {
+        match table.get(id).filter(|object| is_live(object)) {
             Some(object) => found.push((**object).clone().into()),
-            None => gone.push(id.to_string()),
+            None => removed_ids.push(id.to_string()),
         }
     }
     found
@@ -93,20 +93,20 @@ mod tests {
     use crate::model::{Network, Node, Service, Task};
     use crate::store::{create, remove, update};
 
-    /// The ids of everything that is told of, kind by kind.
-    fn ids(told: WatchSwarmResponse) -> [String; 5] {
+    /// The IDs of all objects in a response, by kind.
+    fn ids(response: WatchSwarmResponse) -> [String; 5] {
         [
-            told.nodes.into_iter().map(|node| node.id).collect::<Vec<_>>(),
-            told.services.into_iter().map(|service| service.id).collect(),
-            told.tasks.into_iter().map(|task| task.id).collect(),
-            told.networks.into_iter().map(|network| network.id).collect(),
-            told.gone_ids,
+            response.nodes.into_iter().map(|node| node.id).collect::<Vec<_>>(),
+            response.services.into_iter().map(|service| service.id).collect(),
+            response.tasks.into_iter().map(|task| task.id).collect(),
+            response.networks.into_iter().map(|network| network.id).collect(),
+            response.gone_ids,
         ]
         .map(|ids| ids.join(" "))
     }
 
     #[test]
-    fn who_shows_the_swarm_is_told_what_changes_of_it() {
+    fn swarm_overview_watch_sends_changed_and_removed_objects() {
         let mut view = View::default();
         let mut after = |actions: Vec<StoreAction>| {
             let before = view.clone();
@@ -114,26 +114,26 @@ mod tests {
             view.apply_transaction(&transaction, before.version() + 1).unwrap();
             (view.clone(), swarm_changes_since(&before, &view).map(ids))
         };
-        let told = |ids: [&str; 5]| Some(ids.map(str::to_owned));
+        let expected = |ids: [&str; 5]| Some(ids.map(str::to_owned));
         let service = Service { id: "s".into(), ..Service::default() };
         let network = Network { id: "w".into(), ..Network::default() };
-        let begun = vec![
+        let initial = vec![
             create(Node { id: "n".into(), ..Node::default() }),
             create(service),
             create(Task { id: "a".into(), ..Task::default() }),
             create(Task { id: "b".into(), ..Task::default() }),
             create(network),
         ];
-        let (view, said) = after(begun);
+        let (view, delta) = after(initial);
         assert_eq!(
-            (said, ids(full_snapshot(&view))),
-            (told(["n", "s", "a b", "w", ""]), ["n", "s", "a b", "w", ""].map(str::to_owned))
+            (delta, ids(full_snapshot(&view))),
+            (expected(["n", "s", "a b", "w", ""]), ["n", "s", "a b", "w", ""].map(str::to_owned))
         );
         let task = Task::clone(&view.tasks()["b"]);
-        assert_eq!(after(vec![update(task), remove(ObjectKind::Task, "a")]).1, told(["", "", "b", "", "a"]));
+        assert_eq!(after(vec![update(task), remove(ObjectKind::Task, "a")]).1, expected(["", "", "b", "", "a"]));
         let leaving = Service { pending_delete: true, ..Service::clone(&view.services()["s"]) };
-        let (view, said) = after(vec![update(leaving)]);
-        assert_eq!((said, &*ids(full_snapshot(&view))[1]), (told(["", "", "", "", "s"]), ""));
+        let (view, delta) = after(vec![update(leaving)]);
+        assert_eq!((delta, &*ids(full_snapshot(&view))[1]), (expected(["", "", "", "", "s"]), ""));
         assert_eq!(after(Vec::new()).1, None);
     }
 }

@@ -11,26 +11,26 @@ use crate::store::View;
 /// Milliseconds within which a node reports that a container's ports are free.
 const REPORT_MS: u64 = 500;
 
-/// Checks the ports that a service is to have; `own`: its id on an update.
+/// Checks a service's requested ports; `service_id` is set on an update.
 ///
 /// # Errors
 /// What holds one of the ports, or why it is unavailable.
-pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
+pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], service_id: Option<&str>) -> Result<(), Error> {
     if let Some(port) = view.enabled_proxy().and_then(|proxy| ports.iter().find(|port| port.is_used_by(proxy))) {
         return Err(Error::bad_argument(format!(
             "port '{}' is already in use by the proxy: use --route instead, or publish another port",
             port.published_port
         )));
     }
-    check_reserved_ports(view, ports, own)?;
-    check_host_port_conflicts(view, ports, own)?;
+    check_reserved_ports(view, ports, service_id)?;
+    check_host_port_conflicts(view, ports, service_id)?;
     check_host_addresses(view, ports)?;
     for port in ports.iter().filter(|port| port.published_port != 0) {
-        let mut others = view.services().values().filter(|other| Some(other.id.as_str()) != own);
-        let Some((other, taken)) = others.find_map(|other| Some((other, other.conflicting_port(port)?))) else {
+        let mut others = view.services().values().filter(|other| Some(other.id.as_str()) != service_id);
+        let Some((other, conflicting)) = others.find_map(|other| Some((other, other.conflicting_port(port)?))) else {
             continue;
         };
-        let mode = match (port.is_ingress(), taken.is_ingress()) {
+        let mode = match (port.is_ingress(), conflicting.is_ingress()) {
             (true, true) => "",
             (_, false) => " as a host-published port",
             (false, true) => " as an ingress port",
@@ -46,14 +46,13 @@ pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], own: Opti
 
 impl ControlService {
     /// Waits briefly if a node is reported to use one of the ports: a client that has just removed a container there
-    /// may arrive before the node's report. `own` names the service on an update.
-    pub(super) async fn wait_for_free_ports(&self, ports: &[PortConfig], own: Option<&str>) {
-        let is_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, own).is_ok();
+    /// may arrive before the node's report. `service_id` names the service on an update.
+    pub(super) async fn wait_for_free_ports(&self, ports: &[PortConfig], service_id: Option<&str>) {
+        let is_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, service_id).is_ok();
         if !is_free(&self.store.view()) {
             let mut views = self.store.watch();
             // If the port is still in use afterwards, the request is rejected.
-            let _ =
-                self.surroundings.clock.timeout(self.timing.scaled_millis(REPORT_MS), views.wait_for(is_free)).await;
+            let _ = self.env.clock.timeout(self.timing.scaled_millis(REPORT_MS), views.wait_for(is_free)).await;
         }
     }
 }
@@ -61,7 +60,7 @@ impl ControlService {
 /// Rejects the ports that nodes use to reach each other: published, they would be forwarded into the mesh on every
 /// node, and in host mode no task could start. A host-mode port that the service has, or may roll back to, is allowed:
 /// it may run where the port is free.
-fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
+fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&str>) -> Result<(), Error> {
     let of_managers = |port: &PortConfig| {
         let managers = view.nodes().values().filter_map(|node| node.manager_status.as_ref());
         let mut numbers = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
@@ -69,11 +68,12 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) ->
     };
     let data_path = view.cluster().map_or(0, |cluster| cluster.data_path_port);
     let data_path = if data_path == 0 { DATA_PATH_PORT_DEFAULT } else { data_path };
-    let stored = own.and_then(|id| view.services().get(id));
-    let is_kept = |port: &PortConfig| {
+    let stored = service_id.and_then(|id| view.services().get(id));
+    let is_already_published = |port: &PortConfig| {
         let specs = stored.into_iter().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
-        let mut had = specs.flat_map(|spec| &spec.endpoint.ports);
-        had.any(|had| !had.is_ingress() && had.is_same_port(port) && had.host_ip == port.host_ip)
+        let mut existing = specs.flat_map(|spec| &spec.endpoint.ports);
+        existing
+            .any(|existing| !existing.is_ingress() && existing.is_same_port(port) && existing.host_ip == port.host_ip)
     };
     for port in ports {
         let whose = if of_managers(port) {
@@ -85,7 +85,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], own: Option<&str>) ->
         } else {
             continue;
         };
-        if !port.is_ingress() && (is_kept(port) || !overlaps_swarm_listen_address(view, port)) {
+        if !port.is_ingress() && (is_already_published(port) || !overlaps_swarm_listen_address(view, port)) {
             continue;
         }
         let number = port.published_port;
@@ -104,22 +104,24 @@ fn overlaps_swarm_listen_address(view: &View, port: &PortConfig) -> bool {
         return chosen.is_ipv4();
     }
     view.nodes().values().any(|node| {
-        let known = match port.published_port == u32::from(NODE_PORT) {
+        let listen_ip = match port.published_port == u32::from(NODE_PORT) {
             true => node.data_path().and_then(|addr| addr.parse::<IpAddr>().ok()),
             false => node.manager_status.as_ref().and_then(|it| it.addr.parse::<SocketAddr>().ok()).map(|it| it.ip()),
         };
-        known == Some(chosen)
+        listen_ip == Some(chosen)
     })
 }
 
 /// Rejects a port on which a node's process listens, as the mesh would intercept its traffic. A port that the service
 /// already has is allowed: such a node is skipped.
-fn check_host_port_conflicts(view: &View, ports: &[PortConfig], own: Option<&str>) -> Result<(), Error> {
-    let stored = own.and_then(|id| view.services().get(id));
-    let is_new = |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|had| had.is_same_port(port)));
+fn check_host_port_conflicts(view: &View, ports: &[PortConfig], service_id: Option<&str>) -> Result<(), Error> {
+    let stored = service_id.and_then(|id| view.services().get(id));
+    let is_new =
+        |port: &&PortConfig| stored.is_none_or(|service| !service.ports().any(|existing| existing.is_same_port(port)));
     let is_any = |address: &str| address.parse::<IpAddr>().ok().is_none_or(|address| address.is_unspecified());
-    let everywhere = |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_any(&port.host_ip);
-    for port in ports.iter().filter(everywhere).filter(is_new) {
+    let is_wildcard_ingress =
+        |port: &&PortConfig| port.is_ingress() && port.published_port != 0 && is_any(&port.host_ip);
+    for port in ports.iter().filter(is_wildcard_ingress).filter(is_new) {
         let mut nodes = view.nodes().values().filter(|node| !node.is_down());
         if let Some(node) = nodes.find(|node| node.has_host_listener_on_port(port.protocol, port.published_port)) {
             return Err(Error::conflict(format!(
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_at_which_a_nodes_program_listens_is_refused_by_the_nodes_name() {
+    fn ingress_port_used_by_host_process_is_rejected_with_node_name() {
         let listened = [22, 8080].map(|port| ListenedPort { port, ..ListenedPort::default() }).to_vec();
         let node = Node {
             id: "n1".into(),
@@ -177,7 +179,8 @@ mod tests {
         let mut view = View::default();
         let actions = vec![create(node), create(service)];
         view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-        let check = |port, own| check_published_ports(&view, &[port], own).map_err(|error| error.to_string());
+        let check =
+            |port, service_id| check_published_ports(&view, &[port], service_id).map_err(|error| error.to_string());
         let refused = check(port(22, PublishMode::Ingress), None).unwrap_err();
         assert!(refused.contains("port '22' is in use on node host1"), "{refused}");
         assert_eq!(
@@ -191,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mesh_has_ipv6_addresses_where_its_network_has_ipv6() {
+    fn ingress_port_on_ipv6_address_requires_ipv6_ingress_network() {
         let at = |mode| PortConfig { host_ip: "2001:db8::1".into(), ..port(8080, mode) };
         let mut view = View::default();
         assert!(check_published_ports(&view, &[at(PublishMode::Host)], None).is_ok());
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_swarms_own_ports_are_refused_in_host_mode_unless_the_service_has_them() {
+    fn swarm_ports_are_rejected_in_host_mode_unless_already_published() {
         use PortProtocol::{Tcp, Udp};
         let manager_status = Some(ManagerStatus { addr: "192.0.2.1:2377".into(), ..ManagerStatus::default() });
         let node = Node { id: "n1".into(), manager_status, data_path_addr: "192.0.2.2".into(), ..Node::default() };
@@ -224,9 +227,9 @@ mod tests {
             (4789, Udp, "127.0.0.1", true),
             (4789, Tcp, "", false),
         ] {
-            let asked = PortConfig { protocol, host_ip: address.into(), ..port(number, PublishMode::Host) };
+            let requested = PortConfig { protocol, host_ip: address.into(), ..port(number, PublishMode::Host) };
             assert_eq!(
-                check_published_ports(&view, &[asked], None).is_err(),
+                check_published_ports(&view, &[requested], None).is_err(),
                 is_refused,
                 "{address}:{number}/{protocol:?}"
             );

@@ -9,25 +9,25 @@ use crate::error::Error;
 use crate::model::{Blob, BlobKind, BlobReference, Network, Node, Service, Task};
 use crate::store::{Table, View};
 
-/// Finds an object by ID, then by name, then by ID prefix. `named` holds the objects with that name.
+/// Finds an object by ID, then by name, then by ID prefix. `by_name` holds the objects with that name.
 fn resolve_object_reference<K: Ord + Borrow<str>, V>(
     kind: &str,
     reference: &str,
     all: &Table<K, V>,
-    named: impl Iterator<Item = Arc<V>>,
-    is_there: impl Fn(&V) -> bool,
+    by_name: impl Iterator<Item = Arc<V>>,
+    is_eligible: impl Fn(&V) -> bool,
 ) -> Result<Arc<V>, Error> {
     if reference.is_empty() {
         return Err(Error::bad_argument(format!("no {kind} given")));
     }
-    if let Some(found) = all.get(reference).filter(|found| is_there(found)) {
+    if let Some(found) = all.get(reference).filter(|found| is_eligible(found)) {
         return Ok(found.clone());
     }
-    let mut matches: Vec<Arc<V>> = named.filter(|found| is_there(found)).collect();
+    let mut matches: Vec<Arc<V>> = by_name.filter(|found| is_eligible(found)).collect();
     if matches.is_empty() {
         let from = all.range::<_, str>((Bound::Included(reference), Bound::Unbounded));
         let begin_so = from.take_while(|(id, _)| (*id).borrow().starts_with(reference)).map(|(_, found)| found);
-        matches.extend(begin_so.filter(|found| is_there(found)).cloned());
+        matches.extend(begin_so.filter(|found| is_eligible(found)).cloned());
     }
     match matches.as_slice() {
         [] => Err(Error::not_found(format!("{kind} {reference} not found"))),
@@ -41,41 +41,41 @@ pub(super) fn matches_id_filter(ids: &BTreeSet<String>, id: &str) -> bool {
     ids.is_empty() || ids.contains(id)
 }
 
-/// A service that is not being removed.
+/// Resolves a service that is not being removed.
 ///
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
-    let named = view.services_named(reference).cloned();
-    resolve_object_reference("service", reference, view.services(), named, |service| !service.pending_delete)
+    let by_name = view.services_named(reference).cloned();
+    resolve_object_reference("service", reference, view.services(), by_name, |service| !service.pending_delete)
 }
 
-/// A network that is not being removed.
+/// Resolves a network that is not being removed.
 ///
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn resolve_network(view: &View, reference: &str) -> Result<Arc<Network>, Error> {
-    let named = view.networks_named(reference).cloned();
-    resolve_object_reference("network", reference, view.networks(), named, |network| !network.pending_delete)
+    let by_name = view.networks_named(reference).cloned();
+    resolve_object_reference("network", reference, view.networks(), by_name, |network| !network.pending_delete)
 }
 
-/// A secret or a config.
+/// Resolves a secret or a config.
 ///
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn resolve_secret_or_config(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
-    let named = view.blobs_named(reference).cloned();
-    resolve_object_reference(&kind.to_string(), reference, view.blobs(), named, |blob| blob.kind == kind)
+    let by_name = view.blobs_named(reference).cloned();
+    resolve_object_reference(&kind.to_string(), reference, view.blobs(), by_name, |item| item.kind == kind)
 }
 
 /// All secrets, or all configs.
 pub(super) fn list_secrets_or_configs(view: &View, kind: BlobKind) -> impl Iterator<Item = &Arc<Blob>> {
-    view.blobs().values().filter(move |blob| blob.kind == kind)
+    view.blobs().values().filter(move |item| item.kind == kind)
 }
 
 /// The secret or config with this name.
 pub(super) fn blob_by_name<'a>(view: &'a View, kind: BlobKind, name: &str) -> Option<&'a Arc<Blob>> {
-    view.blobs_named(name).find(|blob| blob.kind == kind)
+    view.blobs_named(name).find(|item| item.kind == kind)
 }
 
 /// Resolves a service's secret or config reference by full ID, or by name if no ID is given.
@@ -89,7 +89,7 @@ pub(super) fn resolve_blob_reference(
 ) -> Result<Arc<Blob>, Error> {
     let found = match reference.blob_id.as_str() {
         "" => blob_by_name(view, kind, &reference.name),
-        id => view.blobs().get(id).filter(|blob| blob.kind == kind),
+        id => view.blobs().get(id).filter(|item| item.kind == kind),
     };
     found.cloned().ok_or_else(|| Error::not_found(format!("{kind} not found: {}", reference.name)))
 }
@@ -99,18 +99,18 @@ pub(super) fn resolve_blob_reference(
 /// # Errors
 /// If there is none, or more than one.
 pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
-    let named =
+    let by_name =
         view.nodes().values().filter(|it| it.hostname() == reference && view.find_rejoined_node(&it.id).is_none());
-    resolve_object_reference("node", reference, view.nodes(), named.cloned(), |_| true)
+    resolve_object_reference("node", reference, view.nodes(), by_name.cloned(), |_| true)
 }
 
 /// The same for a removal, where such a name is ambiguous: the user may mean the old entry.
 pub(super) fn resolve_node_to_remove(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
-    let named = view.nodes().values().filter(|node| node.hostname() == reference).cloned();
-    resolve_object_reference("node", reference, view.nodes(), named, |_| true)
+    let by_name = view.nodes().values().filter(|node| node.hostname() == reference).cloned();
+    resolve_object_reference("node", reference, view.nodes(), by_name, |_| true)
 }
 
-/// A task. Its name is `SERVICE.SLOT.ID`.
+/// Resolves a task, whose name is `SERVICE.SLOT.ID`.
 ///
 /// # Errors
 /// If there is none, or more than one.
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_win_over_names_and_names_over_prefixes() {
+    fn object_reference_prefers_id_then_name_then_id_prefix() {
         let view = view(&[("abc1", "web", false), ("abc2", "abc1", false), ("web9", "old", true)]);
         let check = |reference: &str| {
             resolve_service(&view, reference).map(|s| s.id.to_string()).map_err(|e| e.message().to_owned())

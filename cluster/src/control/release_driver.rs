@@ -41,7 +41,7 @@ impl ControlService {
     pub(crate) fn release_driver(&self) -> ReleaseDriver {
         ReleaseDriver {
             control: self.clone(),
-            epoch: self.surroundings.clock.instant(),
+            epoch: self.env.clock.instant(),
             probes_routes: false,
             monitors: BTreeMap::new(),
             removals: BTreeMap::new(),
@@ -65,16 +65,16 @@ impl ReleaseDriver {
     }
 
     async fn run_passes(&mut self) {
-        let clock = self.control.surroundings.clock.clone();
+        let clock = self.control.env.clock.clone();
         let mut views = self.control.store.watch();
         let mut probes = FuturesUnordered::new();
         loop {
             views.mark_unchanged();
-            let began = clock.instant();
+            let started = clock.instant();
             let wake_at_ns = crate::liveness::step("a pass over the releases", self.step()).await;
             probes.extend(self.start_probes());
             clock
-                .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(began).min(10 * PASS_INTERVAL)))
+                .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(started).min(10 * PASS_INTERVAL)))
                 .await;
             let delay = wake_at_ns.map(|at_ns| Duration::from_nanos((at_ns - self.now_ns()).max(0).unsigned_abs()));
             // Cancel safe: the probes stay in their set.
@@ -95,7 +95,7 @@ impl ReleaseDriver {
     }
 
     fn now_ns(&self) -> i64 {
-        nanoseconds(self.control.surroundings.clock.instant().saturating_duration_since(self.epoch))
+        nanoseconds(self.control.env.clock.instant().saturating_duration_since(self.epoch))
     }
 
     /// Makes one pass over every stack. Returns when the next is due if the store does not change.
@@ -136,7 +136,7 @@ impl ReleaseDriver {
             // The store will never accept this commit.
             Err(error) if error.kind() == ErrorKind::BadArgument => {
                 let abort = |view: &View| match view.latest_release(stack) == Some(release) {
-                    true => history::abort_release(view, release, error.message(), control.surroundings.clock.now_ns()),
+                    true => history::abort_release(view, release, error.message(), control.env.clock.now_ns()),
                     false => Vec::new(),
                 };
                 control.commit_if_needed(abort).await
@@ -162,7 +162,7 @@ impl ReleaseDriver {
                 let Some(service) = view.services().get(key.0.as_str()).cloned() else { continue };
                 let (control, view, release_id) = (self.control.clone(), view.clone(), release.id.clone());
                 let probe = async move {
-                    let clock = control.surroundings.clock.as_ref();
+                    let clock = control.env.clock.as_ref();
                     (release_id, key, probe::probe_routes(&control.logs, clock, &view, &service, check, grace_ns).await)
                 };
                 probes.push(probe.boxed());

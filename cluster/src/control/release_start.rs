@@ -99,7 +99,7 @@ impl ControlService {
         stack: &str,
         monitor: &mut Monitor,
     ) -> (Vec<StoreAction>, bool) {
-        let mut draft = Draft::new(view, self.surroundings.clock.now_ns());
+        let mut draft = Draft::new(view, self.env.clock.now_ns());
         releases::advance(self, &mut draft, stack, monitor);
         let is_full = draft.is_full();
         (draft.into_actions(), is_full)
@@ -144,7 +144,7 @@ impl ControlService {
         request: &StartReleaseRequest,
         before: Option<&View>,
     ) -> Result<(Draft, u64), Error> {
-        let mut draft = Draft::new(view, self.surroundings.clock.now_ns());
+        let mut draft = Draft::new(view, self.env.clock.now_ns());
         let mut services = Vec::new();
         for change in changes(request) {
             services.extend(self.read_service_change(&mut draft, change)?);

@@ -64,7 +64,7 @@ impl ControlService {
 
     /// Removes a stack's releases, and the registry logins that only they have kept.
     pub(super) fn remove_history(&self, view: &View, stack: &str) -> Vec<StoreAction> {
-        let mut draft = Draft::new(view, self.surroundings.clock.now_ns());
+        let mut draft = Draft::new(view, self.env.clock.now_ns());
         draft.apply(history::remove_history(view, stack));
         draft.apply(self.remove_unused_logins(draft.view()));
         draft.into_actions()
@@ -81,7 +81,7 @@ impl ControlService {
 
     async fn check_services(&self, request: CheckServicesRequest) -> Result<CheckServicesResponse, Error> {
         let view = self.read_linearizable_view().await?;
-        Ok(probe::check_services(&self.logs, self.surroundings.clock.as_ref(), &view, &request).await)
+        Ok(probe::check_services(&self.logs, self.env.clock.as_ref(), &view, &request).await)
     }
 }
 
@@ -95,7 +95,7 @@ impl Validator for ControlService {
     ) -> Result<Service, Error> {
         logins::forget_unusable_login(view, &mut spec);
         let Some(stored) = view.services().get(id) else { return self.new_service(view, id, spec, peers) };
-        let updated = super::services::apply_spec_update(view, stored, spec, self.surroundings.clock.now_ns())?;
+        let updated = super::services::apply_spec_update(view, stored, spec, self.env.clock.now_ns())?;
         self.finish_update(view, stored, updated, &UpdateServiceRequest::default(), peers)
     }
 
@@ -114,6 +114,6 @@ impl Validator for ControlService {
     }
 
     fn new_id(&self) -> String {
-        self.surroundings.chance.id()
+        self.env.chance.id()
     }
 }

@@ -142,12 +142,12 @@ fn check_secret(secret: &Blob, usage: &SecretUse) -> Result<(), String> {
 /// Checks that proxies can reach the services that the change of `service` makes targets, and `service` itself still.
 fn check_targets(view: &View, service: &Service, before: &Resolved, after: &Resolved) -> Result<(), Error> {
     for id in after.ports.keys() {
-        let (is_new, is_own) = (!before.ports.contains_key(id), id == service.id.as_str());
-        if !is_new && !is_own {
+        let (is_new, is_same_service) = (!before.ports.contains_key(id), id == service.id.as_str());
+        if !is_new && !is_same_service {
             continue;
         }
         let stored = view.services().get(id.as_str()).map(AsRef::as_ref);
-        let Some(target) = is_own.then_some(service).or(stored) else { continue };
+        let Some(target) = is_same_service.then_some(service).or(stored) else { continue };
         let was_routable = stored.is_none_or(|stored| stored.spec.unroutable_reason().is_none());
         if let Some(reason) = target.spec.unroutable_reason().filter(|_| is_new || was_routable) {
             return Err(Error::bad_argument(format!("service {}: {reason}", target.name())));

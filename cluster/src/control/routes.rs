@@ -28,9 +28,9 @@ impl Routes for ControlService {
     async fn list_routes(&self, _: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
         let view = self.read_linearizable_view().await?;
         let resolved = self.route_resolver().resolve(&view);
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         // Parses certificates and keys.
-        let listed = self.surroundings.run_blocking(move || list_routes(&view, &resolved, now_ns)).await;
+        let listed = self.env.run_blocking(move || list_routes(&view, &resolved, now_ns)).await;
         listed.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
     }
 
@@ -38,7 +38,7 @@ impl Routes for ControlService {
         let view = self.read_linearizable_view().await?;
         require_min_schema_level(&view, ROUTES_SINCE, "the internal CA")
             .map_err(|error| propose_error_to_api(&error.into()))?;
-        let cert_pem = certificates::root_ca(self.store.as_ref(), self.surroundings.clock.as_ref()).await?;
+        let cert_pem = certificates::root_ca(self.store.as_ref(), self.env.clock.as_ref()).await?;
         Ok(Response::new(GetRouteCaResponse { cert_pem }))
     }
 

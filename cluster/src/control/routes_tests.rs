@@ -75,7 +75,7 @@ async fn a_route_has_one_owner() {
 }
 
 #[tokio::test]
-async fn a_dry_run_finds_conflicts_between_its_own_routes() {
+async fn dry_run_detects_route_conflicts_between_the_services_it_creates() {
     let (control, _) = control().await;
     let trial = |name| api::Trial {
         change: Some(api::trial::Change::CreateService(creation(spec(name, &["a.example.com:80"])))),

@@ -48,8 +48,8 @@ impl ControlService {
             let driver = &request.template_driver;
             return Err(Error::bad_argument(format!("template driver {driver:?} is not known: use {TEMPLATE_DRIVER}")));
         }
-        let id = self.surroundings.chance.id();
-        let first = BlobVersion { number: 1, created_at_ns: self.surroundings.clock.now_ns(), data: request.data };
+        let id = self.env.chance.id();
+        let first = BlobVersion { number: 1, created_at_ns: self.env.clock.now_ns(), data: request.data };
         Ok(Blob {
             id: id.as_str().into(),
             kind,

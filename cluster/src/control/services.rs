@@ -37,20 +37,20 @@ impl ControlService {
         &self,
         request: Request<CreateServiceRequest>,
     ) -> Result<CreateServiceResponse, Error> {
-        let asked = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
-        let asked = spec::parse_service_spec(asked)?;
-        self.wait_for_free_ports(&asked.endpoint.ports, None).await;
-        let id = self.surroundings.chance.id();
-        let made = self.commit_with_allocation_lock(|view| {
-            let mut wanted = asked.clone();
-            let now_ns = self.surroundings.clock.now_ns();
-            let login = logins::store_credentials(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-            let service = self.new_service(view, &id, wanted, &BTreeSet::new())?;
+        let requested_spec = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
+        let requested_spec = spec::parse_service_spec(requested_spec)?;
+        self.wait_for_free_ports(&requested_spec.endpoint.ports, None).await;
+        let id = self.env.chance.id();
+        let committed = self.commit_with_allocation_lock(|view| {
+            let mut new_spec = requested_spec.clone();
+            let now_ns = self.env.clock.now_ns();
+            let login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
+            let service = self.new_service(view, &id, new_spec, &BTreeSet::new())?;
             self.check_breaks_no_route(view, &service)?;
             Ok((login.into_iter().chain([create(service)]).collect(), id.clone()))
         });
         // Differs from `id` if the request is a retry.
-        let id = made.await?;
+        let id = committed.await?;
         Ok(CreateServiceResponse { service: self.stored_service(&id) })
     }
 
@@ -78,17 +78,17 @@ impl ControlService {
         request: Request<UpdateServiceRequest>,
     ) -> Result<UpdateServiceResponse, Error> {
         let request = request.into_inner();
-        let wanted = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
-        let wanted = wanted.and_then(spec::parse_service_spec);
+        let new_spec = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
+        let new_spec = new_spec.and_then(spec::parse_service_spec);
         let stored = refs::resolve_service(&self.store.view(), &request.r#ref);
-        if let (Ok(wanted), Ok(stored)) = (&wanted, stored) {
-            self.wait_for_free_ports(&wanted.endpoint.ports, Some(&stored.id)).await;
+        if let (Ok(new_spec), Ok(stored)) = (&new_spec, stored) {
+            self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored.id)).await;
         }
         let id = self
             .commit_with_allocation_lock(|view| {
                 let stored = refs::resolve_service(view, &request.r#ref)?;
                 check_spec_is_current(&stored, request.version)?;
-                let now_ns = self.surroundings.clock.now_ns();
+                let now_ns = self.env.clock.now_ns();
                 let mut login = None;
                 let updated = if request.promote {
                     promote_canary(&stored)?
@@ -97,9 +97,9 @@ impl ControlService {
                 } else if request.rollback {
                     start_rollback(view, &stored, now_ns, "manually requested rollback")?
                 } else {
-                    let mut wanted = wanted.clone()?;
-                    login = logins::store_credentials(view, &mut wanted, || self.surroundings.chance.id(), now_ns)?;
-                    let updated = apply_spec_update(view, &stored, wanted, now_ns)?;
+                    let mut new_spec = new_spec.clone()?;
+                    login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
+                    let updated = apply_spec_update(view, &stored, new_spec, now_ns)?;
                     Service { autoscale: updated.autoscale.filter(|_| !request.scales), ..updated }
                 };
                 let updated = self.finish_update(view, &stored, updated, &request, &BTreeSet::new())?;
@@ -163,7 +163,7 @@ impl ControlService {
                     )));
                 }
                 service.rebalance = Some(Rebalance {
-                    requested_at_ns: self.surroundings.clock.now_ns(),
+                    requested_at_ns: self.env.clock.now_ns(),
                     parallelism: request.parallelism.max(1),
                     ..Rebalance::default()
                 });
@@ -178,11 +178,11 @@ impl ControlService {
         let request = request.into_inner();
         let view = self.read_linearizable_view().await?;
         let (services, nodes) = (BTreeSet::from_iter(&request.service_ids), BTreeSet::from_iter(&request.node_ids));
-        let is_there = |task: &&Arc<Task>| nodes.is_empty() || nodes.iter().any(|id| task.node_id == id.as_str());
+        let matches_nodes = |task: &&Arc<Task>| nodes.is_empty() || nodes.iter().any(|id| task.node_id == id.as_str());
         let tasks: Vec<&Arc<Task>> = match (services.is_empty(), nodes.is_empty()) {
             (true, true) => view.tasks().values().collect(),
             (true, false) => nodes.iter().flat_map(|id| view.tasks_of_node(id)).collect(),
-            (false, _) => services.iter().flat_map(|id| view.tasks_of_service(id)).filter(is_there).collect(),
+            (false, _) => services.iter().flat_map(|id| view.tasks_of_service(id)).filter(matches_nodes).collect(),
         };
         Ok(chunking::page_of_tasks(tasks.into_iter(), request.after_id.as_deref()))
     }
@@ -197,7 +197,7 @@ impl ControlService {
         let view = self.read_linearizable_view().await?;
         let options = LogOptions::from(&request);
         let last = request.last_ns.into_iter().map(|(task, time)| (task.as_str().into(), time)).collect();
-        let written = |said| match said {
+        let written = |output| match output {
             LogOutput::Lines(lines) => {
                 let messages = lines.into_iter().map(Into::into).collect();
                 ServiceLogsResponse { messages, ..ServiceLogsResponse::default() }
@@ -229,7 +229,7 @@ impl ControlService {
     ) -> Result<Service, Error> {
         spec::check_service(view, &mut spec, None)?;
         check_name_unused(view, &spec)?;
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         // Stored explicitly, so that services created by an older release keep their behaviour.
         if self.store.level() >= BACK_OFF_SINCE {
             let restart = spec.task.restart.get_or_insert_default();
@@ -258,7 +258,7 @@ impl ControlService {
         request: &UpdateServiceRequest,
         peers: &BTreeSet<String>,
     ) -> Result<Service, Error> {
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         let is_reached_as_before = stored.endpoint.is_some()
             && stored.spec.endpoint == updated.spec.endpoint
             && stored.spec.task.networks == updated.spec.task.networks;
@@ -272,7 +272,7 @@ impl ControlService {
         } else {
             with_allocated_endpoint(view, updated, route_ports, &mut AddressCache::default()).map_err(refused)?
         };
-        // What was forced once is not forced again by going back to it.
+        // A rollback to a spec that was forced earlier does not count as a forced update.
         let is_forced = !request.rollback && stored.spec.task.force_update < updated.spec.task.force_update;
         if is_forced {
             check_job_overlap_policy(view, &updated)?;
@@ -296,14 +296,14 @@ fn with_allocated_endpoint(
     cache: &mut AddressCache,
 ) -> Result<Service, Error> {
     let endpoint = allocator::endpoint(view, &service, route_ports, cache).map_err(Error::conflict)?;
-    // A network that is just being made has no addresses yet: the allocator gives them once it has.
+    // A network that is being created has no addresses yet. The allocator fills in the endpoint later.
     Ok(Service { endpoint: endpoint.or(service.endpoint), allocation_error: String::new(), ..service })
 }
 
 /// Refuses a change that was planned against an earlier spec.
 pub(super) fn check_spec_is_current(stored: &Service, version: u64) -> Result<(), Error> {
-    // What the system wrote since is no reason to refuse: the specification is still the one that was read.
-    // Services that an earlier release carried into a new log name versions of the older one's, greater than all.
+    // Writes by reconcilers are no conflict, because the spec is still the one that the client read. A service that an earlier release
+    // carried into a new Raft log has a `spec_version` of the old log, above all current versions.
     let read_since = stored.spec_version.min(stored.meta.version)..=stored.meta.version;
     if !read_since.contains(&version) {
         return Err(out_of_sequence_error(&format!("service {}", stored.name())));
@@ -311,8 +311,8 @@ pub(super) fn check_spec_is_current(stored: &Service, version: u64) -> Result<()
     Ok(())
 }
 
-fn check_name_unused(view: &View, wanted: &ServiceSpec) -> Result<(), Error> {
-    let name = &wanted.annotations.name;
+fn check_name_unused(view: &View, new_spec: &ServiceSpec) -> Result<(), Error> {
+    let name = &new_spec.annotations.name;
     if view.services_named(name).any(|service| !service.pending_delete) {
         return Err(Error::conflict(format!(
             "name conflicts with an existing object: service {name} already exists: choose another name, or update \
@@ -339,7 +339,7 @@ fn start_or_schedule_job(service: &mut Service, previous: Option<&Service>, is_f
     if !service.spec.mode.is_job() {
         return;
     }
-    // Nothing is replaced step by step, neither forwards nor back.
+    // Jobs have neither rolling updates nor rolling rollbacks.
     service.update_status = None;
     let Some(schedule) = service.spec.schedule.clone() else { return service.start_job(now_ns) };
     let times = |schedule: &Schedule| (schedule.cron.clone(), schedule.time_zone.clone());
@@ -383,30 +383,30 @@ fn resolve_service_or_task(view: &View, reference: &str) -> Result<String, Error
 pub(super) fn apply_spec_update(
     view: &View,
     stored: &Service,
-    mut wanted: ServiceSpec,
+    mut new_spec: ServiceSpec,
     now_ns: i64,
 ) -> Result<Service, Error> {
-    spec::check_service(view, &mut wanted, Some(&stored.id))?;
+    spec::check_service(view, &mut new_spec, Some(&stored.id))?;
     let previous = &stored.spec;
     let kind = |spec: &ServiceSpec| (discriminant(&spec.mode), spec.schedule.is_some());
-    if kind(previous) != kind(&wanted) {
+    if kind(previous) != kind(&new_spec) {
         return Err(Error::not_supported(format!(
             "service mode change is not allowed: remove service {} and create it again",
             stored.name()
         )));
     }
-    if previous.annotations.name != wanted.annotations.name {
+    if previous.annotations.name != new_spec.annotations.name {
         return Err(Error::not_supported(format!(
             "renaming services is not supported: create service {}, and remove {}",
-            wanted.annotations.name,
+            new_spec.annotations.name,
             stored.name()
         )));
     }
-    view.force_update_to_change_egress(previous, &mut wanted);
-    Ok(with_new_spec(view, stored, wanted, now_ns))
+    view.force_update_to_change_egress(previous, &mut new_spec);
+    Ok(with_new_spec(view, stored, new_spec, now_ns))
 }
 
-/// How many of a service's tasks run, and how many should.
+/// Counts a service's running and desired tasks.
 pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCounts {
     let tasks = || view.tasks_of_service(&service.id).filter(|task| task.job_iteration == service.job_iteration());
     let completed = tasks().filter(|task| task.has_completed()).map(|task| task.task_slot()).collect::<BTreeSet<_>>();
@@ -414,10 +414,10 @@ pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCoun
     let desired = match service.spec.mode {
         Mode::Replicated(replicas) => service.effective_replicas(replicas),
         Mode::ReplicatedJob(job) => job.max_concurrent,
-        // A task that waits to replace another one of its node does not count twice.
+        // Count nodes, so that a task and its pending replacement on the same node count once.
         Mode::Global | Mode::GlobalJob => {
-            let wanted = tasks().filter(|task| task.is_desired_to_run() && !task.has_completed());
-            wanted.map(|task| &task.node_id).collect::<BTreeSet<_>>().len() as u64
+            let active_tasks = tasks().filter(|task| task.is_desired_to_run() && !task.has_completed());
+            active_tasks.map(|task| &task.node_id).collect::<BTreeSet<_>>().len() as u64
         }
     };
     ServiceCounts { running, desired, completed: completed.len() as u64 }
@@ -429,8 +429,8 @@ fn blocked_ingress_ports(view: &View, service: &Service) -> impl Iterator<Item =
     let meshed: BTreeSet<(PortProtocol, u32)> = meshed.map(|port| (port.protocol, port.published_port)).collect();
     view.nodes().values().flat_map(move |node| {
         let listened = node.network_report.iter().flat_map(|report| &report.listened);
-        let kept: Vec<_> = listened.filter(|port| meshed.contains(&(port.protocol(), port.port))).collect();
-        kept.into_iter().map(move |port| KeptPort {
+        let blocked: Vec<_> = listened.filter(|port| meshed.contains(&(port.protocol(), port.port))).collect();
+        blocked.into_iter().map(move |port| KeptPort {
             node_id: node.id.to_string(),
             hostname: node.hostname().to_owned(),
             port: Some(*port),

@@ -17,7 +17,7 @@ impl ControlService {
         request: SaveSnapshotRequest,
     ) -> Result<Stream<SaveSnapshotResponse>, Error> {
         let view = self.read_linearizable_view().await?;
-        let file = crate::backup::encode_encrypted_snapshot(&view, &request.key, self.surroundings.clock.now_ns())?;
+        let file = crate::backup::encode_encrypted_snapshot(&view, &request.key, self.env.clock.now_ns())?;
         let parts: Vec<_> =
             file.chunks(PART_BYTES).map(|data| Ok(SaveSnapshotResponse { data: data.to_vec() })).collect();
         Ok(futures::stream::iter(parts).boxed())

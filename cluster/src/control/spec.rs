@@ -46,18 +46,18 @@ pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
 ///
 /// # Errors
 /// If a field is missing or unknown, or the spec is too large.
-pub(super) fn parse_service_spec(asked: api::ServiceSpec) -> Result<ServiceSpec, Error> {
-    check_name(asked.annotations.as_ref().unwrap_or(&Annotations::default()))?;
-    if asked.task.as_ref().is_none_or(|task| task.container.is_none()) {
+pub(super) fn parse_service_spec(requested: api::ServiceSpec) -> Result<ServiceSpec, Error> {
+    check_name(requested.annotations.as_ref().unwrap_or(&Annotations::default()))?;
+    if requested.task.as_ref().is_none_or(|task| task.container.is_none()) {
         return Err(invalid_argument_error("TaskSpec: missing runtime"));
     }
-    if asked.mode.is_none() {
+    if requested.mode.is_none() {
         return Err(invalid_argument_error("the mode of the service is missing"));
     }
-    let bytes = asked.encoded_len() as u64;
-    let asked = ServiceSpec::from(asked);
-    check_service_spec_size(bytes, &asked)?;
-    Ok(asked)
+    let bytes = requested.encoded_len() as u64;
+    let requested = ServiceSpec::from(requested);
+    check_service_spec_size(bytes, &requested)?;
+    Ok(requested)
 }
 
 fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> {
@@ -78,28 +78,27 @@ fn check_service_spec_size(bytes: u64, spec: &ServiceSpec) -> Result<(), Error> 
     )))
 }
 
-/// Limits the encoded size of `asked` with its labels and options: every manager holds it in memory, and often nodes do
+/// Limits the encoded size of `message` with its labels and options: every manager holds it in memory, and often nodes do
 /// too.
 ///
 /// # Errors
 /// If it is too large.
-pub(super) fn check_encoded_size(what: &str, asked: &impl Message) -> Result<(), Error> {
-    let bytes = asked.encoded_len() as u64;
+pub(super) fn check_encoded_size(subject: &str, message: &impl Message) -> Result<(), Error> {
+    let bytes = message.encoded_len() as u64;
     if bytes <= SPEC_BYTES_MAX {
         return Ok(());
     }
     Err(invalid_argument_error(format!(
-        "the labels and options of {what} have {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: put large data \
+        "the labels and options of {subject} have {bytes} bytes, and may have at most {SPEC_BYTES_MAX}: put large data \
          in a config"
     )))
 }
 
-/// Checks a service's spec and replaces the names of networks, secrets and configs by their ids. `own`: the service's id
-/// on an update.
+/// Checks a service's spec and replaces the names of networks, secrets and configs by their IDs. `service_id` is set on an update.
 ///
 /// # Errors
 /// The validation error, in Docker's wording.
-pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&str>) -> Result<(), Error> {
+pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, service_id: Option<&str>) -> Result<(), Error> {
     check_name(&spec.annotations)?;
     container::validate_service_networks(spec)?;
     check_task_spec(view, &mut spec.task)?;
@@ -112,12 +111,12 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, own: Option<&st
     check_single_requires_replicated(spec)?;
     check_volume_affinity(spec)?;
     super::backups::check_volume_settings(view, spec)?;
-    dependencies::resolve_dependencies(view, spec, own)?;
+    dependencies::resolve_dependencies(view, spec, service_id)?;
     check_autoscale(spec)?;
     check_update_config(spec.update.as_ref())?;
     check_update_config(spec.rollback.as_ref())?;
     check_endpoint(&spec.endpoint)?;
-    ports::check_published_ports(view, &spec.endpoint.ports, own)
+    ports::check_published_ports(view, &spec.endpoint.ports, service_id)
 }
 
 fn check_job_spec(spec: &ServiceSpec) -> Result<(), Error> {
@@ -267,27 +266,27 @@ fn check_placement(placement: &Placement) -> Result<(), Error> {
     Ok(())
 }
 
-/// Finds the secrets and configs of a container, and the versions that it is to have.
+/// Resolves a container's references to secrets and configs, including their versions.
 fn resolve_blob_references(view: &View, container: &mut ContainerSpec) -> Result<(), Error> {
     check_blob_references(container).map_err(|error| invalid_argument_error(error.to_string()))?;
     let secrets = container.secrets.iter_mut().map(|reference| (BlobKind::Secret, reference));
     for (kind, reference) in secrets.chain(container.configs.iter_mut().map(|reference| (BlobKind::Config, reference)))
     {
-        let blob = resolve_blob_reference(view, kind, reference)?;
+        let stored = resolve_blob_reference(view, kind, reference)?;
         reference.version = match reference.version {
             _ if reference.updates_in_running_task() => 0,
-            0 => blob.version,
+            0 => stored.version,
             version => version,
         };
-        if blob.to_node_assignment(reference.version).is_none() {
-            let (name, version) = (blob.name(), reference.version);
+        if stored.to_node_assignment(reference.version).is_none() {
+            let (name, version) = (stored.name(), reference.version);
             return Err(Error::conflict(format!("version {version} of {kind} {name} is no longer kept")));
         }
         if reference.is_env {
-            blob.check_env_value(reference.version).map_err(invalid_argument_error)?;
+            stored.check_env_value(reference.version).map_err(invalid_argument_error)?;
         }
-        reference.blob_id = blob.id.to_string();
-        blob.name().clone_into(&mut reference.name);
+        reference.blob_id = stored.id.to_string();
+        stored.name().clone_into(&mut reference.name);
     }
     view.restrict_in_place_updates(container);
     Ok(())
@@ -298,8 +297,8 @@ fn check_resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     let check_cpus = |resources: &Resources| {
         if resources.nano_cpus != 0 && resources.nano_cpus < NANO_CPUS_MIN {
             #[allow(clippy::cast_precision_loss)]
-            let (cpus, least) = (resources.nano_cpus as f64 / 1e9, NANO_CPUS_MIN as f64 / 1e9);
-            return Err(invalid_argument_error(format!("invalid cpu value {cpus}: Must be at least {least}")));
+            let (cpus, minimum) = (resources.nano_cpus as f64 / 1e9, NANO_CPUS_MIN as f64 / 1e9);
+            return Err(invalid_argument_error(format!("invalid cpu value {cpus}: Must be at least {minimum}")));
         }
         Ok(())
     };
@@ -408,7 +407,7 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
              and tasks",
         ));
     }
-    // Only IPVS counts connections, and it has one time-out for those of all services.
+    // Only IPVS counts connections, and its idle timeout is shared by all services.
     if endpoint.balance == Balance::LeastConnections {
         return Err(invalid_argument_error(
             "EndpointSpec: least-connections and an idle timeout cannot be combined: leave out one",
@@ -445,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_dns_components() {
+    fn service_name_must_be_a_valid_dns_label() {
         for good in ["a", "web", "web-1", "a_b", "A9"] {
             assert_eq!(check(&View::default(), spec(good, vec![])), Ok(()), "{good}");
         }
@@ -455,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_port_is_taken_once() {
+    fn published_port_that_is_in_use_or_reserved_is_rejected() {
         let remedy = "publish another one, or free it by `service update --publish-rm`";
         let mut view = View::default();
         let web = Service {
@@ -478,22 +477,22 @@ mod tests {
         assert_eq!(check(&view, spec("other", vec![port(9090, PublishMode::Host)])), Ok(()));
         assert_eq!(check(&view, spec("other", vec![port(0, PublishMode::Ingress)])), Ok(()));
         let tunnels = PortConfig { protocol: PortProtocol::Udp, ..port(4789, PublishMode::Ingress) };
-        for own in [tunnels, port(7946, PublishMode::Ingress)] {
-            let words = format!("port '{}' is reserved by the swarm", own.published_port);
-            let refused = check(&view, spec("other", vec![own]));
-            assert!(refused.is_err_and(|error| error.to_string().contains(&words)), "{words}");
+        for reserved in [tunnels, port(7946, PublishMode::Ingress)] {
+            let expected = format!("port '{}' is reserved by the swarm", reserved.published_port);
+            let refused = check(&view, spec("other", vec![reserved]));
+            assert!(refused.is_err_and(|error| error.to_string().contains(&expected)), "{expected}");
         }
-        let mut same = spec("web", vec![port(8080, PublishMode::Ingress)]);
-        assert!(check_service(&view, &mut same, Some("w1")).is_ok());
+        let mut unchanged = spec("web", vec![port(8080, PublishMode::Ingress)]);
+        assert!(check_service(&view, &mut unchanged, Some("w1")).is_ok());
     }
 
     #[test]
-    fn what_cannot_work_is_refused_in_dockers_words() {
-        let refused = |change: &dyn Fn(&mut ServiceSpec), words: &str| {
+    fn invalid_service_specs_are_rejected_with_docker_messages() {
+        let refused = |change: &dyn Fn(&mut ServiceSpec), expected: &str| {
             let mut spec = spec("web", vec![port(80, PublishMode::Ingress)]);
             change(&mut spec);
             let error = check(&View::default(), spec).unwrap_err();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         };
         refused(&|s| s.endpoint.mode = EndpointMode::Dnsrr, "can't be used with dnsrr mode");
         refused(
@@ -550,21 +549,22 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_with_gaps_is_refused() {
-        let whole = || api::ServiceSpec::from(spec("web", Vec::new()));
-        assert!(parse_service_spec(whole()).is_ok());
+    fn service_spec_without_name_task_or_mode_is_rejected() {
+        let complete = || api::ServiceSpec::from(spec("web", Vec::new()));
+        assert!(parse_service_spec(complete()).is_ok());
         let refused = |spec: api::ServiceSpec| parse_service_spec(spec).unwrap_err().message().to_owned();
-        assert_eq!(refused(api::ServiceSpec { annotations: None, ..whole() }), "meta: name must be provided");
-        assert_eq!(refused(api::ServiceSpec { task: None, ..whole() }), "TaskSpec: missing runtime");
+        assert_eq!(refused(api::ServiceSpec { annotations: None, ..complete() }), "meta: name must be provided");
+        assert_eq!(refused(api::ServiceSpec { task: None, ..complete() }), "TaskSpec: missing runtime");
         let empty = Some(api::TaskSpec::default());
-        assert_eq!(refused(api::ServiceSpec { task: empty, ..whole() }), "TaskSpec: missing runtime");
-        assert_eq!(refused(api::ServiceSpec { mode: None, ..whole() }), "the mode of the service is missing");
+        assert_eq!(refused(api::ServiceSpec { task: empty, ..complete() }), "TaskSpec: missing runtime");
+        assert_eq!(refused(api::ServiceSpec { mode: None, ..complete() }), "the mode of the service is missing");
     }
 
     #[test]
-    fn a_large_specification_is_for_few_tasks_whoever_makes_them() {
-        let sized = |replicas, most: Option<u64>| {
-            let autoscale = most.map(|max_replicas| api::Autoscale { max_replicas, ..api::Autoscale::default() });
+    fn service_spec_size_limit_counts_replicas_and_autoscale_maximum() {
+        let sized = |replicas, autoscale_max: Option<u64>| {
+            let autoscale =
+                autoscale_max.map(|max_replicas| api::Autoscale { max_replicas, ..api::Autoscale::default() });
             check_service_spec_size(
                 100_000,
                 &ServiceSpec { mode: Mode::Replicated(replicas), autoscale, ..spec("a", Vec::new()) },
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousandth_of_a_processor_can_be_reserved() {
+    fn minimum_cpu_reservation_is_one_thousandth() {
         let reserve = |nano_cpus: i64| {
             let mut spec = spec("web", vec![]);
             spec.task.resources.reservations.nano_cpus = nano_cpus;

@@ -23,7 +23,7 @@ impl StatusControl for StatusService {
     async fn get_status(&self, request: Request<GetStatusRequest>) -> Result<Response<GetStatusResponse>, Status> {
         // A leader that has lost its quorum must not report that all is well.
         self.control.read_linearizable_view().await?;
-        let (env, monitor) = (&self.control.surroundings, self.monitor.clone());
+        let (env, monitor) = (&self.control.env, self.monitor.clone());
         let evaluation = env.run_blocking(move || monitor.evaluate()).await;
         let evaluation = evaluation.map_err(|error| Status::internal(format!("cannot list the problems: {error}")))?;
         let mut response = GetStatusResponse {

@@ -58,8 +58,8 @@ impl ControlService {
             request.rotate_manager_token.then(generate_token_secret),
         );
         let unlock_key = UnlockKey::generate();
-        let now = self.surroundings.clock.now();
-        let next_root = request.rotate_root.as_ref().map(|asked| ca::requested_root_ca(asked, now));
+        let now = self.env.clock.now();
+        let next_root = request.rotate_root.as_ref().map(|rotation| ca::requested_root_ca(rotation, now));
         let next_root = next_root.transpose().map_err(ca_error_to_api)?;
         let certified = match &next_root {
             Some(next) => self.fetch_external_ca_signatures(request.spec.as_ref(), next).await?,
@@ -74,7 +74,7 @@ impl ControlService {
                 return Err(out_of_sequence_error("the swarm"));
             }
             proxy.map_or(Ok(()), |proxy| check_proxy_can_start(view, proxy))?;
-            // Certificates of before stay valid.
+            // Certificates that were issued before this change stay valid.
             cluster.longest_cert_expiry_ns = duration::nanoseconds(ca::longest_certificate_validity(&cluster));
             if let Some(spec) = &request.spec {
                 cluster.spec = spec.clone();
@@ -159,7 +159,7 @@ mod tests {
     use crate::model::NetworkKey;
 
     #[test]
-    fn who_inspects_the_swarm_gets_no_keys() {
+    fn swarm_inspect_omits_network_keys_and_unlock_key() {
         let network_keys = vec![NetworkKey { secret: "secret".into(), ..NetworkKey::default() }];
         let cluster = Cluster { network_keys, unlock_key: "secret".into(), ..Cluster::default() };
         assert_eq!(without_keys(&cluster), Cluster::default());

@@ -84,7 +84,7 @@ pub(super) async fn control() -> (ControlService, Arc<MemoryStore>) {
 }
 
 #[tokio::test]
-async fn what_create_answers_is_complete() {
+async fn service_create_response_includes_allocated_ports_and_vips() {
     let (control, _) = control().await;
     let port = PortConfig { target_port: 80, ..PortConfig::default() };
     let endpoint = Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() });
@@ -97,15 +97,15 @@ async fn what_create_answers_is_complete() {
     assert!(endpoint.virtual_ips.iter().all(|vip| vip.address.starts_with("10.9.0.")), "{endpoint:?}");
 }
 
-/// The kind with which the call is refused, as it is read behind the wire.
-fn kind<T>(answer: Result<T, Error>) -> Option<ErrorKind> {
-    let status = Status::from(answer.err()?);
+/// The kind of a call's error, as a gRPC client decodes it.
+fn kind<T>(result: Result<T, Error>) -> Option<ErrorKind> {
+    let status = Status::from(result.err()?);
     let response: tonic::codegen::http::Response<tonic::body::Body> = status.into_http();
     Some(Error::from(Status::from_header_map(response.headers()).unwrap()).kind())
 }
 
 #[tokio::test]
-async fn refusals_about_services_are_of_the_right_kind() {
+async fn service_rpcs_fail_with_the_expected_error_kinds() {
     let (control, store) = control().await;
     let stored = store.view().services()["svc1"].clone();
     let (now, unchanged) = (stored.meta.version, ServiceSpec::from(stored.spec.clone()));
@@ -182,7 +182,7 @@ async fn refusals_about_services_are_of_the_right_kind() {
 }
 
 #[tokio::test]
-async fn a_specification_has_its_limit_for_each_task_has_a_copy() {
+async fn service_create_rejects_oversized_specs() {
     let (control, _) = control().await;
     let create = async |name: &str, replicas: u64, bytes: usize| {
         let mut spec = service(name, &[]);
@@ -198,7 +198,7 @@ async fn a_specification_has_its_limit_for_each_task_has_a_copy() {
 }
 
 #[tokio::test]
-async fn no_answer_has_more_tasks_than_its_reader_takes() {
+async fn responses_with_large_tasks_are_split_below_the_message_limit() {
     let (control, store) = control().await;
     let task = |number: u8| {
         let mut task = model::Task { id: format!("t{number}").into(), service_id: "svc1".into(), ..Default::default() };
@@ -227,7 +227,7 @@ fn blob(kind: BlobKind, name: &str, data: impl Into<Vec<u8>>) -> Request<CreateB
 }
 
 #[tokio::test]
-async fn secrets_and_configs_have_their_names_and_limits() {
+async fn secret_and_config_creation_checks_names_and_sizes_and_hides_secret_data() {
     let (control, _) = control().await;
     let create = async |request| kind(control.create_blob(request).await);
     let (secret, config) = (BlobKind::Secret, BlobKind::Config);
@@ -257,24 +257,28 @@ async fn secrets_and_configs_have_their_names_and_limits() {
     let request = ListBlobsRequest { kind: config.into() };
     let listed = control.list_blobs(Request::new(request)).await.unwrap().blobs;
     assert!(listed.len() == 2 && listed.iter().all(|blob| blob.versions[0].data.is_empty()));
-    let shown = format!("{:?}", blob(secret, "db", "hunter2"));
-    assert!(shown.contains("db") && !shown.contains("hunter2") && !shown.contains("104, 117"), "{shown}");
+    let debug_text = format!("{:?}", blob(secret, "db", "hunter2"));
+    assert!(
+        debug_text.contains("db") && !debug_text.contains("hunter2") && !debug_text.contains("104, 117"),
+        "{debug_text}"
+    );
 }
 
 #[tokio::test]
-async fn a_secret_stays_while_a_service_may_need_it() {
+async fn secret_in_use_by_a_service_cannot_be_removed() {
     let (control, store) = control().await;
     control.create_blob(blob(BlobKind::Secret, "db", "hunter2")).await.unwrap();
-    let with = |name: &str, secret: &str| {
+    let request_with_secret = |name: &str, secret: &str| {
         let mut spec = service(name, &[]);
         let reference = BlobReference { name: secret.into(), target: secret.into(), ..BlobReference::default() };
         spec.task.as_mut().unwrap().container.as_mut().unwrap().secrets = vec![reference];
         CreateServiceRequest { spec: Some(spec) }
     };
-    assert_eq!(kind(control.create_service(Request::new(with("app", "other"))).await), Some(NotFound));
-    let made = control.create_service(Request::new(with("app", "db"))).await.unwrap().service.unwrap();
-    let settled = made.spec.unwrap().task.unwrap().container.unwrap().secrets.remove(0);
-    assert_eq!((settled.blob_id.is_empty(), settled.version), (false, 1));
+    assert_eq!(kind(control.create_service(Request::new(request_with_secret("app", "other"))).await), Some(NotFound));
+    let created =
+        control.create_service(Request::new(request_with_secret("app", "db"))).await.unwrap().service.unwrap();
+    let resolved = created.spec.unwrap().task.unwrap().container.unwrap().secrets.remove(0);
+    assert_eq!((resolved.blob_id.is_empty(), resolved.version), (false, 1));
     let remove = async || {
         let request = RemoveBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into() };
         control.remove_blob(Request::new(request)).await
@@ -283,7 +287,7 @@ async fn a_secret_stays_while_a_service_may_need_it() {
     assert!(refused.to_string().starts_with("secret 'db' is in use by the following service: app: free it by"));
     assert_eq!(refused.kind(), InUse);
 
-    let version = store.view().services()[made.id.as_str()].meta.version;
+    let version = store.view().services()[created.id.as_str()].meta.version;
     let spec = Some(service("app", &[]));
     let request = UpdateServiceRequest { r#ref: "app".into(), version, spec, ..UpdateServiceRequest::default() };
     control.update_service(Request::new(request)).await.unwrap();
@@ -306,7 +310,7 @@ pub(super) async fn with_users_of_a_secret() -> (ControlService, Arc<MemoryStore
 }
 
 #[tokio::test]
-async fn a_file_that_is_swapped_leaves_an_update_paused_and_stays_when_that_is_taken_back() {
+async fn in_place_secret_change_keeps_update_paused_and_updates_rollback_spec() {
     let (control, store) = with_users_of_a_secret().await;
     let mut failed = model::Service::clone(&service_called(&store, "rolls"));
     failed.previous_spec = Some(failed.spec.clone());
@@ -318,12 +322,12 @@ async fn a_file_that_is_swapped_leaves_an_update_paused_and_stays_when_that_is_t
     control.update_blob(Request::new(request)).await.unwrap();
     let service = service_called(&store, "rolls");
     assert_eq!(service.update_state(), model::UpdateState::Paused);
-    let back = &service.previous_spec.as_ref().unwrap().task.container;
-    assert!(back.image != "bad" && back.secrets[0].version == 2, "{back:?}");
+    let rollback_container = &service.previous_spec.as_ref().unwrap().task.container;
+    assert!(rollback_container.image != "bad" && rollback_container.secrets[0].version == 2, "{rollback_container:?}");
 }
 
 #[tokio::test]
-async fn a_new_version_reaches_the_services_that_do_not_follow_by_themselves() {
+async fn new_secret_version_updates_only_services_that_pin_a_version() {
     let (control, store) = with_users_of_a_secret().await;
     let version_of = |name: &str| {
         let view = store.view();
@@ -339,7 +343,8 @@ async fn a_new_version_reaches_the_services_that_do_not_follow_by_themselves() {
         let kind = BlobKind::Secret.into();
         control.roll_back_blob(Request::new(RollBackBlobRequest { kind, r#ref: "db".into(), version })).await
     };
-    let kept = || store.view().blobs().values().next().unwrap().versions.iter().map(|v| v.number).collect::<Vec<_>>();
+    let stored_versions =
+        || store.view().blobs().values().next().unwrap().versions.iter().map(|v| v.number).collect::<Vec<_>>();
     assert_eq!(kind(roll_back(0).await), Some(Conflict));
     let unchanged = change("1".into()).await;
     assert_eq!((unchanged.version, unchanged.service_ids.len()), (1, 0));
@@ -347,8 +352,9 @@ async fn a_new_version_reaches_the_services_that_do_not_follow_by_themselves() {
     assert_eq!((changed.version, changed.service_ids.len()), (2, 1));
     assert_eq!((version_of("rolls"), version_of("follows")), (2, 0));
     let version = store.view().services().get(changed.service_ids[0].as_str()).unwrap().meta.version;
-    let back = UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
-    control.update_service(Request::new(back)).await.unwrap();
+    let rollback_request =
+        UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
+    control.update_service(Request::new(rollback_request)).await.unwrap();
     assert_eq!(version_of("rolls"), 1);
     assert_eq!((change("2".into()).await, version_of("rolls")), (changed, 2), "the same again reaches who went back");
     assert_eq!(roll_back(0).await.unwrap().version, 1);
@@ -358,22 +364,22 @@ async fn a_new_version_reaches_the_services_that_do_not_follow_by_themselves() {
     for number in 3..=8 {
         assert_eq!(change(number.to_string()).await.version, number);
     }
-    assert_eq!(kept(), [4, 5, 6, 7, 8]);
+    assert_eq!(stored_versions(), [4, 5, 6, 7, 8]);
     assert_eq!(roll_back(4).await.unwrap().version, 4);
     assert_eq!(change("9".into()).await.version, 9);
-    assert_eq!(kept(), [4, 5, 6, 7, 8, 9], "what the service was before stays for its rollback");
+    assert_eq!(stored_versions(), [4, 5, 6, 7, 8, 9], "what the service was before stays for its rollback");
 }
 
 #[tokio::test]
-async fn one_change_of_a_secret_may_be_told_otherwise_than_its_services_say() {
+async fn secret_update_on_change_overrides_the_setting_of_services() {
     let (control, store) = with_users_of_a_secret().await;
     let change = async |data: &'static str, on_change: &str| {
         let (kind, data) = (BlobKind::Secret.into(), data.as_bytes().into());
         let on_change = on_change.into();
         let request = UpdateBlobRequest { kind, r#ref: "db".into(), data, on_change, ..Default::default() };
-        control.update_blob(Request::new(request)).await.map(|answer| answer.service_ids.len())
+        control.update_blob(Request::new(request)).await.map(|response| response.service_ids.len())
     };
-    // What it is replaced for, and whether its file changes in place.
+    // The fields that cause a task's replacement, and whether its secret file changes in place.
     let state = |name: &str| {
         let view = store.view();
         let task = view.services().values().find(|service| service.name() == name).unwrap().spec.task.clone();
@@ -401,7 +407,7 @@ fn service_called(store: &MemoryStore, name: &str) -> Arc<crate::model::Service>
 }
 
 #[tokio::test]
-async fn a_version_stays_while_a_task_has_it() {
+async fn secret_version_is_retained_while_a_task_uses_it() {
     let (control, store) = with_users_of_a_secret().await;
     let rolls = service_called(&store, "rolls");
     let (service_id, spec, desired_state) =
@@ -411,8 +417,9 @@ async fn a_version_stays_while_a_task_has_it() {
     for data in 2..=9 {
         change_secret(&control, data, "").await;
     }
-    let kept: Vec<u64> = store.view().blobs().values().flat_map(|blob| &blob.versions).map(|it| it.number).collect();
-    assert_eq!(kept, [1, 5, 6, 7, 8, 9]);
+    let stored_versions: Vec<u64> =
+        store.view().blobs().values().flat_map(|stored| &stored.versions).map(|it| it.number).collect();
+    assert_eq!(stored_versions, [1, 5, 6, 7, 8, 9]);
 
     for name in ["rolls", "follows"] {
         let (version, spec) = (service_called(&store, name).meta.version, Some(service(name, &[])));
@@ -425,22 +432,23 @@ async fn a_version_stays_while_a_task_has_it() {
 }
 
 #[tokio::test]
-async fn no_file_goes_back_under_a_program_that_is_not_told() {
+async fn service_rollback_does_not_revert_a_secret_file_in_place() {
     let (control, store) = with_users_of_a_secret().await;
     for data in [2, 3] {
         change_secret(&control, data, "signal=HUP").await;
     }
     for expected in [(2, false), (3, true)] {
         let version = service_called(&store, "rolls").meta.version;
-        let back = UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
-        control.update_service(Request::new(back)).await.unwrap();
+        let rollback_request =
+            UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
+        control.update_service(Request::new(rollback_request)).await.unwrap();
         let secret = service_called(&store, "rolls").spec.task.container.secrets[0].clone();
         assert_eq!((secret.version, secret.in_place), expected);
     }
 }
 
 #[tokio::test]
-async fn labels_change_without_another_version() {
+async fn changing_secret_labels_creates_no_new_version() {
     let (control, store) = with_users_of_a_secret().await;
     let stored = || store.view().blobs().values().next().unwrap().clone();
     let change = async |name: &str, data: &'static str, seen_version| {
@@ -454,7 +462,7 @@ async fn labels_change_without_another_version() {
             seen_version,
             ..Default::default()
         };
-        control.update_blob(Request::new(request)).await.map(|answer| answer.version)
+        control.update_blob(Request::new(request)).await.map(|response| response.version)
     };
     let first = stored().meta.version;
     assert_eq!(kind(change("db", "", first + 1).await), Some(OutOfSequence));
@@ -468,7 +476,7 @@ async fn labels_change_without_another_version() {
     assert_eq!(change("db", "2", relabelled).await.unwrap(), 2);
 }
 
-/// A service `app` that is changed by its container, and the header of somebody's credentials.
+/// Creates and updates a service `app` with registry credentials.
 struct App<'a> {
     control: &'a ControlService,
     store: &'a MemoryStore,
@@ -492,7 +500,7 @@ impl App<'_> {
         self.store.view().services().values().find(|service| service.name() == "app").unwrap().clone()
     }
 
-    /// What its image is pulled with.
+    /// The ID of the registry login with which the service's image is pulled.
     fn login(&self) -> String {
         self.stored().spec.task.container.registry_login.clone()
     }
@@ -508,7 +516,7 @@ impl App<'_> {
 }
 
 #[tokio::test]
-async fn a_password_is_for_its_own_registry() {
+async fn service_drops_its_registry_login_when_the_image_changes_registry() {
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };
     app.create("one.example/app:1", "me").await;
@@ -522,7 +530,7 @@ async fn a_password_is_for_its_own_registry() {
 }
 
 #[tokio::test]
-async fn a_password_that_was_refused_replaces_nobodys() {
+async fn rejected_registry_password_does_not_replace_the_shared_login() {
     use base64::Engine;
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };
@@ -540,7 +548,7 @@ async fn a_password_that_was_refused_replaces_nobodys() {
 }
 
 #[tokio::test]
-async fn tokens_that_are_no_accounts_are_their_services_own() {
+async fn registry_token_without_an_account_is_stored_per_service() {
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };
     app.create("one.example/app", "_json_key").await;
@@ -548,7 +556,7 @@ async fn tokens_that_are_no_accounts_are_their_services_own() {
 }
 
 #[tokio::test]
-async fn credentials_stay_while_a_task_may_pull_with_them() {
+async fn registry_login_is_retained_while_a_task_references_it() {
     let (control, store) = control().await;
     let app = App { control: &control, store: &store };
     app.create("one.example/app", "first").await;
@@ -574,7 +582,7 @@ async fn credentials_stay_while_a_task_may_pull_with_them() {
 }
 
 #[tokio::test]
-async fn the_way_out_of_internal_networks_goes_with_the_last_port() {
+async fn removing_last_port_replaces_tasks_that_have_only_internal_networks() {
     let (control, store) = control().await;
     let (spec, ipam) =
         (NetworkSpec { internal: true, ..network("inner") }, store.view().networks()["net1"].ipam.clone());
@@ -586,9 +594,9 @@ async fn the_way_out_of_internal_networks_goes_with_the_last_port() {
         let spec = Some(ServiceSpec { endpoint, ..service(name, networks) });
         control.create_service(Request::new(CreateServiceRequest { spec })).await.unwrap();
         let before = service_called(&store, name);
-        let mut wanted = before.spec.clone();
-        wanted.endpoint.ports.clear();
-        let (version, spec) = (before.meta.version, Some(wanted.into()));
+        let mut new_spec = before.spec.clone();
+        new_spec.endpoint.ports.clear();
+        let (version, spec) = (before.meta.version, Some(new_spec.into()));
         let request = UpdateServiceRequest { r#ref: name.into(), version, spec, ..UpdateServiceRequest::default() };
         control.update_service(Request::new(request)).await.unwrap();
         assert_eq!(
@@ -600,7 +608,7 @@ async fn the_way_out_of_internal_networks_goes_with_the_last_port() {
 }
 
 #[tokio::test]
-async fn refusals_about_networks_are_of_the_right_kind() {
+async fn network_rpcs_fail_with_the_expected_error_kinds() {
     let (control, _) = control().await;
     let pool = IpamConfig { subnet: "10.9.0.0/28".into(), ..IpamConfig::default() };
     let encrypted = [("encrypted".to_owned(), "perhaps".to_owned())].into();
@@ -627,7 +635,7 @@ async fn refusals_about_networks_are_of_the_right_kind() {
     }
     let request = Request::new(GetNetworkRequest { r#ref: "nothing".into() });
     assert_eq!(kind(control.get_network(request).await), Some(NotFound));
-    // No allocator runs here: no address comes.
+    // No allocator runs in this test, so a valid request times out waiting for an address.
     for (reference, expected) in [("nothing", NotFound), ("back", Forbidden), ("front", Timeout)] {
         let request = CreateAttachmentRequest { network_ref: reference.into(), ..CreateAttachmentRequest::default() };
         assert_eq!(kind(control.create_attachment(Request::new(request)).await), Some(expected), "{reference}");
@@ -645,9 +653,9 @@ async fn refusals_about_networks_are_of_the_right_kind() {
 }
 
 #[tokio::test]
-async fn what_was_lent_to_one_node_is_not_lent_to_another() {
+async fn attachment_address_of_one_node_is_not_reused_for_another_node() {
     let (control, store) = control().await;
-    let lent = Attachment {
+    let existing = Attachment {
         id: "lent".into(),
         network_id: "net2".into(),
         node_id: "m1".into(),
@@ -655,7 +663,7 @@ async fn what_was_lent_to_one_node_is_not_lent_to_another() {
         address: "10.9.0.9/24".into(),
         ..Attachment::default()
     };
-    store.propose(vec![create(object::Object::Attachment(lent))]).await.unwrap();
+    store.propose(vec![create(object::Object::Attachment(existing))]).await.unwrap();
     let request = CreateAttachmentRequest {
         network_ref: "front".into(),
         node_id: "w1".into(),
@@ -667,9 +675,9 @@ async fn what_was_lent_to_one_node_is_not_lent_to_another() {
 }
 
 #[tokio::test]
-async fn refusals_about_nodes_and_the_swarm_are_of_the_right_kind() {
+async fn node_and_swarm_rpcs_fail_with_the_expected_error_kinds() {
     let (control, store) = control().await;
-    // Its `join` was interrupted: m1 is the last manager still.
+    // The join of m2 was interrupted, so m1 is still the last manager.
     let manager = Some(NodeSpec { desired_role: 1, ..NodeSpec::default() });
     let unseen = Node { id: "m2".into(), spec: manager, role: 1, ..Node::default() };
     store.propose(vec![create(object::Object::Node(unseen))]).await.unwrap();
@@ -712,9 +720,9 @@ async fn refusals_about_nodes_and_the_swarm_are_of_the_right_kind() {
     }
 }
 
-/// Shorter certificates from now on do not shorten those that are out, and a clock that is ahead forgets nobody.
+/// A shorter validity does not affect issued certificates, and a clock that is ahead does not end a removed node's ban.
 #[tokio::test]
-async fn a_removed_node_stays_out_for_as_long_as_any_certificate_lasts() {
+async fn removed_node_stays_banned_for_the_longest_certificate_validity() {
     let (control, store) = control().await;
     let day = 24 * 3600;
     let change = async |days: i64| {
@@ -727,16 +735,16 @@ async fn a_removed_node_stays_out_for_as_long_as_any_certificate_lasts() {
     change(1).await;
     let request = RemoveNodeRequest { r#ref: "w1".into(), force: true };
     control.remove_node(Request::new(request)).await.unwrap();
-    let now = control.surroundings.clock.now_ns() / 1_000_000_000;
+    let now = control.env.clock.now_ns() / 1_000_000_000;
     let until = store.view().cluster().unwrap().blacklisted_nodes["w1"];
     assert!((199 * day..=200 * day).contains(&(until - now)), "{}", until - now);
 }
 
 #[test]
-fn refusals_of_the_store_are_of_the_right_kind() {
-    let gone = ApplyError::NotFound { kind: "service", id: "s".into() };
-    for (error, expected, words) in [
-        (ProposeError::Conflict(gone), OutOfSequence, "update out of sequence: service s not found"),
+fn store_errors_map_to_the_expected_kinds_and_messages() {
+    let not_found = ApplyError::NotFound { kind: "service", id: "s".into() };
+    for (error, expected, prefix) in [
+        (ProposeError::Conflict(not_found), OutOfSequence, "update out of sequence: service s not found"),
         (ProposeError::TooLarge { bytes: 5 }, BadArgument, "a change of 5 bytes is too large"),
         (ProposeError::NoQuorum, NoQuorum, "The swarm does not have a leader."),
         (ProposeError::NotLeader { leader: None }, NoQuorum, "The swarm does not have a leader."),
@@ -744,27 +752,28 @@ fn refusals_of_the_store_are_of_the_right_kind() {
     ] {
         let refused = propose_error_to_api(&error);
         assert_eq!(refused.kind(), expected, "{error}");
-        assert!(refused.message().starts_with(words), "{refused}");
+        assert!(refused.message().starts_with(prefix), "{refused}");
     }
 }
 
 #[tokio::test]
-async fn the_version_that_was_in_force_can_be_returned_to() {
+async fn secret_can_be_rolled_back_to_the_previously_active_version() {
     let (control, _) = with_users_of_a_secret().await;
     control.remove_service(Request::new(RemoveServiceRequest { r#ref: "rolls".into() })).await.unwrap();
     for data in 2..=7 {
         change_secret(&control, data, "").await;
-        let back = RollBackBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into(), version: 1 };
-        control.roll_back_blob(Request::new(back)).await.unwrap();
+        let rollback_request = RollBackBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into(), version: 1 };
+        control.roll_back_blob(Request::new(rollback_request)).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_worker_gives_back_its_own_address_only_and_asks_with_few_names() {
+async fn worker_cannot_remove_foreign_attachments_or_create_oversized_ones() {
     let (control, store) = control().await;
     for node in ["m1", "w1"] {
-        let lent = Attachment { id: node.into(), node_id: node.into(), container_id: "c".into(), ..Default::default() };
-        store.propose(vec![create(object::Object::Attachment(lent))]).await.unwrap();
+        let attachment =
+            Attachment { id: node.into(), node_id: node.into(), container_id: "c".into(), ..Default::default() };
+        store.propose(vec![create(object::Object::Attachment(attachment))]).await.unwrap();
     }
     for expected in [None, Some(Forbidden)] {
         let mut request = Request::new(RemoveAttachmentRequest { container_id: "c".into(), ..Default::default() });

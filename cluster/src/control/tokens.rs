@@ -19,21 +19,21 @@ impl ControlService {
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<CreateJoinTokenResponse, Error> {
         let request = request.into_inner();
-        let life = request.expires_ns.map(|life| {
-            duration::positive_duration(life)
+        let lifetime = request.expires_ns.map(|lifetime| {
+            duration::positive_duration(lifetime)
                 .ok_or_else(|| Error::bad_argument("invalid lifetime of a join token: it must be positive"))
         });
-        let life = life.transpose()?;
-        if request.uses == Some(0) || (request.uses.is_none() && life.is_none()) {
+        let lifetime = lifetime.transpose()?;
+        if request.uses == Some(0) || (request.uses.is_none() && lifetime.is_none()) {
             return Err(Error::bad_argument(
                 "an additional join token needs a limit: specify a time to live or a number of uses",
             ));
         }
-        let now_ns = self.surroundings.clock.now_ns();
-        let mut made = LimitedToken {
-            id: self.surroundings.chance.id(),
+        let now_ns = self.env.clock.now_ns();
+        let mut created = LimitedToken {
+            id: self.env.chance.id(),
             role: request.role,
-            expires_at_ns: life.map(|life| now_ns.saturating_add(duration::nanoseconds(life))),
+            expires_at_ns: lifetime.map(|lifetime| now_ns.saturating_add(duration::nanoseconds(lifetime))),
             uses_left: request.uses,
             ..LimitedToken::default()
         };
@@ -41,20 +41,20 @@ impl ControlService {
         let noted = self.decide_and_commit(|view| {
             let mut cluster = clone_cluster_object(view)?;
             let digest = cluster.root_ca.clone().unwrap_or_default().cert_digest;
-            made.token = JoinToken { digest, secret: secret.clone() }.to_string();
+            created.token = JoinToken { digest, secret: secret.clone() }.to_string();
             cluster.limited_tokens.retain(|token| !is_expired_or_used_up(token, now_ns));
             if cluster.limited_tokens.len() >= TOKENS_MAX {
                 return Err(Error::conflict(format!(
                     "the maximum of {TOKENS_MAX} expiring or limited-use join tokens is reached: remove one with \"skep swarm join-token rm\""
                 )));
             }
-            cluster.limited_tokens.push(made.clone());
-            Ok((vec![update(cluster)], made.id.clone()))
+            cluster.limited_tokens.push(created.clone());
+            Ok((vec![update(cluster)], created.id.clone()))
         });
         // Differs from the ID generated here if the request is a retry.
         let id = noted.await?;
         let noted = clone_cluster_object(&self.store.view())?.limited_tokens.into_iter().find(|token| token.id == id);
-        Ok(CreateJoinTokenResponse { token: Some(noted.unwrap_or(made)) })
+        Ok(CreateJoinTokenResponse { token: Some(noted.unwrap_or(created)) })
     }
 
     pub(super) async fn remove_join_token(

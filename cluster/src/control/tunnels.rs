@@ -48,10 +48,10 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
         Ok(service) => filter_service_tasks(view, &service, |_| true),
         Err(error) if !unfound(&error) => return Err(error),
         Err(_) => {
-            let place = reference.rsplit_once('.');
-            match place.map(|(name, place)| (refs::resolve_service(view, name), place)) {
-                Some((Ok(service), place)) => {
-                    filter_service_tasks(view, &service, |task| is_in_slot_or_node(view, task, place))
+            let slot_or_node = reference.rsplit_once('.');
+            match slot_or_node.map(|(name, slot_or_node)| (refs::resolve_service(view, name), slot_or_node)) {
+                Some((Ok(service), slot_or_node)) => {
+                    filter_service_tasks(view, &service, |task| is_in_slot_or_node(view, task, slot_or_node))
                 }
                 _ => vec![refs::resolve_task(view, reference).map_err(|error| match unfound(&error) {
                     true => Error::not_found(format!("no such task or service: {reference}")),
@@ -79,14 +79,17 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
     Ok(task.clone())
 }
 
-fn filter_service_tasks(view: &View, service: &Service, wanted: impl Fn(&Task) -> bool) -> Vec<Arc<Task>> {
-    view.tasks_of_service(&service.id).filter(|task| wanted(task)).cloned().collect()
+fn filter_service_tasks(view: &View, service: &Service, predicate: impl Fn(&Task) -> bool) -> Vec<Arc<Task>> {
+    view.tasks_of_service(&service.id).filter(|task| predicate(task)).cloned().collect()
 }
 
-pub(super) fn is_in_slot_or_node(view: &View, task: &Task, place: &str) -> bool {
+pub(super) fn is_in_slot_or_node(view: &View, task: &Task, slot_or_node: &str) -> bool {
     match task.slot {
-        0 => task.node_id == *place || view.nodes().get(&task.node_id).is_some_and(|node| node.hostname() == place),
-        slot => place.parse() == Ok(slot),
+        0 => {
+            task.node_id == *slot_or_node
+                || view.nodes().get(&task.node_id).is_some_and(|node| node.hostname() == slot_or_node)
+        }
+        slot => slot_or_node.parse() == Ok(slot),
     }
 }
 
@@ -134,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_found_by_its_service_its_place_and_its_name() {
+    fn running_task_is_resolved_by_service_slot_node_or_name() {
         let view = view();
         let found = |reference: &str| resolve_running_task(&view, reference).map(|task| task.id.to_string());
         for (reference, id) in [
@@ -149,7 +152,7 @@ mod tests {
         ] {
             assert_eq!(found(reference).unwrap(), id, "{reference}");
         }
-        for (reference, kind, words) in [
+        for (reference, kind, expected) in [
             ("none", ErrorKind::NotFound, "no such task or service: none"),
             ("idle", ErrorKind::Conflict, "no task of idle is running"),
             ("web.7", ErrorKind::Conflict, "no task of web.7 is running"),
@@ -157,7 +160,7 @@ mod tests {
             ("t2", ErrorKind::Conflict, "no task of t2 is running"),
         ] {
             let error = found(reference).unwrap_err();
-            assert!(error.kind() == kind && error.message().contains(words), "{reference}: {error:?}");
+            assert!(error.kind() == kind && error.message().contains(expected), "{reference}: {error:?}");
         }
     }
 }

@@ -15,51 +15,53 @@ use crate::model::{
 use crate::store::{AdmissionState, View};
 
 /// The service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
-pub(super) fn with_new_spec(view: &View, stored: &Service, wanted: ServiceSpec, now_ns: i64) -> Service {
+pub(super) fn with_new_spec(view: &View, stored: &Service, new_spec: ServiceSpec, now_ns: i64) -> Service {
     let has_failed = view.has_failed_update(stored, now_ns);
-    let mut service = Service { spec: wanted, spec_version: view.version() + 1, ..stored.clone() };
-    let (present, wanted) = (&stored.spec, &service.spec);
+    let mut service = Service { spec: new_spec, spec_version: view.version() + 1, ..stored.clone() };
+    let (present, new_spec) = (&stored.spec, &service.spec);
     let redeploys = starts_new_update(view, stored, &service);
     let is_unproved = has_failed || is_held_back(view, stored);
     match &stored.previous_spec {
         // A rollback undoes the unfinished update, not other changes made meanwhile.
         Some(before) if is_unproved || stored.phase() != Phase::Idle && !redeploys => {
-            let mut back = before.clone();
-            copy_if_changed(&mut back.mode, &present.mode, &wanted.mode);
+            let mut rollback_spec = before.clone();
+            copy_if_changed(&mut rollback_spec.mode, &present.mode, &new_spec.mode);
             if !redeploys {
-                carry_into_rollback_spec(&mut back, present, wanted);
-                let settled = carry_service_settings_into_rollback(back.clone(), present, wanted);
-                // They may need something of the update's, a limit or a volume.
-                if settled != back && spec::check_service(view, &mut settled.clone(), Some(&stored.id)).is_ok() {
-                    back = settled;
+                carry_into_rollback_spec(&mut rollback_spec, present, new_spec);
+                let with_settings = carry_service_settings_into_rollback(rollback_spec.clone(), present, new_spec);
+                // The carried settings may depend on a limit or volume that only the update has, so validate them.
+                if with_settings != rollback_spec
+                    && spec::check_service(view, &mut with_settings.clone(), Some(&stored.id)).is_ok()
+                {
+                    rollback_spec = with_settings;
                 }
             }
-            service.previous_spec = Some(back);
+            service.previous_spec = Some(rollback_spec);
         }
         None if has_only_held_tasks(view, stored) => {}
         // Submitting the same spec again must not overwrite the previous spec.
-        _ if !present.has_same_settings(wanted) => {
+        _ if !present.has_same_settings(new_spec) => {
             service.previous_spec_version = stored.spec_version;
             service.previous_spec = Some(present.clone());
         }
         _ => {}
     }
-    // What is known of the volumes is for the way back: from here on it counts where the tasks have written since.
+    // The recorded volume nodes were kept for a rollback. From now on, only the nodes where tasks have written since count.
     if service.has_volume_affinity() && !stored.has_volume_affinity() {
         service.volume_nodes.clear();
     }
-    // A number that the user names holds until the next measurement.
-    if present.mode != wanted.mode || wanted.autoscale.is_none() {
+    // A replica count that the user sets holds until the autoscaler's next measurement.
+    if present.mode != new_spec.mode || new_spec.autoscale.is_none() {
         service.autoscale = None;
-    } else if present.autoscale != wanted.autoscale {
-        // The load is what it was.
-        let same = |status: AutoscaleStatus| AutoscaleStatus {
+    } else if present.autoscale != new_spec.autoscale {
+        // The load has not changed, so keep the replica count.
+        let keep_replicas = |status: AutoscaleStatus| AutoscaleStatus {
             replicas: stored.effective_replicas(status.replicas),
             ..status
         };
-        service.autoscale = stored.autoscale.map(same);
+        service.autoscale = stored.autoscale.map(keep_replicas);
     }
-    // Clients would take the end of the last update for the end of a new one.
+    // Clear the status on a redeploy, or clients would mistake the previous update's completion for the new one's.
     let update_status =
         if redeploys { None } else { continued_update_status(view, stored, &service, has_failed, now_ns) };
     Service { update_status, ..service }
@@ -81,65 +83,74 @@ fn starts_new_update(view: &View, stored: &Service, changed: &Service) -> bool {
 }
 
 /// Copies a setting that changes now into the rollback spec.
-fn copy_if_changed<T: PartialEq + Clone>(back: &mut T, present: &T, wanted: &T) {
-    if present != wanted {
-        back.clone_from(wanted);
+fn copy_if_changed<T: PartialEq + Clone>(rollback: &mut T, present: &T, updated: &T) {
+    if present != updated {
+        rollback.clone_from(updated);
     }
 }
 
 /// The same, port by port. A port whose target only the update's tasks listen on belongs to the update.
-fn copy_changed_ports(back: &mut Vec<PortConfig>, present: &[PortConfig], wanted: &[PortConfig]) {
-    let leads_as = |ports: &[PortConfig], new: &PortConfig| {
+fn copy_changed_ports(rollback: &mut Vec<PortConfig>, present: &[PortConfig], updated: &[PortConfig]) {
+    let has_same_target = |ports: &[PortConfig], new: &PortConfig| {
         ports.iter().any(|port| (port.protocol, port.target_port) == (new.protocol, new.target_port))
     };
-    let is_meshed = back.iter().any(PortConfig::is_ingress);
-    let is_own =
-        |new: &&PortConfig| is_meshed && !present.contains(new) && (leads_as(back, new) || !leads_as(present, new));
-    let added: Vec<&PortConfig> = wanted.iter().filter(is_own).collect();
-    back.retain(|port| wanted.contains(port) || !present.contains(port));
+    let is_meshed = rollback.iter().any(PortConfig::is_ingress);
+    let is_carried = |new: &&PortConfig| {
+        is_meshed && !present.contains(new) && (has_same_target(rollback, new) || !has_same_target(present, new))
+    };
+    let added: Vec<&PortConfig> = updated.iter().filter(is_carried).collect();
+    rollback.retain(|port| updated.contains(port) || !present.contains(port));
     for new in added {
-        if !back.iter().any(|own| own == new || new.published_port != 0 && own.is_same_port(new)) {
-            back.push(new.clone());
+        if !rollback.iter().any(|existing| existing == new || new.published_port != 0 && existing.is_same_port(new)) {
+            rollback.push(new.clone());
         }
     }
 }
 
 /// The same, route by route. A route that the update itself added, changed or removed belongs to the update.
-fn copy_changed_routes(back: &mut Vec<String>, present: &[String], wanted: &[String]) {
-    if present == wanted {
+fn copy_changed_routes(rollback: &mut Vec<String>, present: &[String], updated: &[String]) {
+    if present == updated {
         return;
     }
     let name = |route: &String| skep_routes::route_name(route).ok();
-    let (before, during) = (BTreeSet::from_iter(back.iter()), BTreeSet::from_iter(present));
+    let (before, during) = (BTreeSet::from_iter(rollback.iter()), BTreeSet::from_iter(present));
     let of_update: BTreeSet<_> = before.symmetric_difference(&during).copied().map(name).collect();
-    back.retain(|route| of_update.contains(&name(route)));
-    back.extend(wanted.iter().filter(|route| !of_update.contains(&name(route))).cloned());
+    rollback.retain(|route| of_update.contains(&name(route)));
+    rollback.extend(updated.iter().filter(|route| !of_update.contains(&name(route))).cloned());
 }
 
 /// The rollback spec with the service-level settings that were changed during an update. The update's own changes are
 /// still undone.
 fn carry_service_settings_into_rollback(
-    mut back: ServiceSpec,
+    mut rollback_spec: ServiceSpec,
     present: &ServiceSpec,
-    wanted: &ServiceSpec,
+    new_spec: &ServiceSpec,
 ) -> ServiceSpec {
-    copy_if_changed(&mut back.update, &present.update, &wanted.update);
-    copy_if_changed(&mut back.rollback, &present.rollback, &wanted.rollback);
-    copy_if_changed(&mut back.autoscale, &present.autoscale, &wanted.autoscale);
-    copy_if_changed(&mut back.rebalance, &present.rebalance, &wanted.rebalance);
-    copy_if_changed(&mut back.rebalance_parallelism, &present.rebalance_parallelism, &wanted.rebalance_parallelism);
-    copy_if_changed(&mut back.after, &present.after, &wanted.after);
-    copy_if_changed(&mut back.volume_affinity, &present.volume_affinity, &wanted.volume_affinity);
-    copy_if_changed(&mut back.no_volume_affinity, &present.no_volume_affinity, &wanted.no_volume_affinity);
-    copy_if_changed(&mut back.move_volumes_on_drain, &present.move_volumes_on_drain, &wanted.move_volumes_on_drain);
-    copy_if_changed(&mut back.backups, &present.backups, &wanted.backups);
-    copy_changed_routes(&mut back.routes, &present.routes, &wanted.routes);
-    copy_changed_ports(&mut back.endpoint.ports, &present.endpoint.ports, &wanted.endpoint.ports);
-    let (had, has) = (&present.annotations.labels, &wanted.annotations.labels);
-    let labels = &mut back.annotations.labels;
-    labels.retain(|key, _| has.contains_key(key) || !had.contains_key(key));
-    labels.extend(has.clone().into_iter().filter(|(key, value)| had.get(key) != Some(value)));
-    back
+    copy_if_changed(&mut rollback_spec.update, &present.update, &new_spec.update);
+    copy_if_changed(&mut rollback_spec.rollback, &present.rollback, &new_spec.rollback);
+    copy_if_changed(&mut rollback_spec.autoscale, &present.autoscale, &new_spec.autoscale);
+    copy_if_changed(&mut rollback_spec.rebalance, &present.rebalance, &new_spec.rebalance);
+    copy_if_changed(
+        &mut rollback_spec.rebalance_parallelism,
+        &present.rebalance_parallelism,
+        &new_spec.rebalance_parallelism,
+    );
+    copy_if_changed(&mut rollback_spec.after, &present.after, &new_spec.after);
+    copy_if_changed(&mut rollback_spec.volume_affinity, &present.volume_affinity, &new_spec.volume_affinity);
+    copy_if_changed(&mut rollback_spec.no_volume_affinity, &present.no_volume_affinity, &new_spec.no_volume_affinity);
+    copy_if_changed(
+        &mut rollback_spec.move_volumes_on_drain,
+        &present.move_volumes_on_drain,
+        &new_spec.move_volumes_on_drain,
+    );
+    copy_if_changed(&mut rollback_spec.backups, &present.backups, &new_spec.backups);
+    copy_changed_routes(&mut rollback_spec.routes, &present.routes, &new_spec.routes);
+    copy_changed_ports(&mut rollback_spec.endpoint.ports, &present.endpoint.ports, &new_spec.endpoint.ports);
+    let (old_labels, new_labels) = (&present.annotations.labels, &new_spec.annotations.labels);
+    let labels = &mut rollback_spec.annotations.labels;
+    labels.retain(|key, _| new_labels.contains_key(key) || !old_labels.contains_key(key));
+    labels.extend(new_labels.clone().into_iter().filter(|(key, value)| old_labels.get(key) != Some(value)));
+    rollback_spec
 }
 
 /// Whether its spec still needs a promotion or its dependencies before all tasks may get it.
@@ -166,18 +177,20 @@ fn has_unpromoted_canary(service: &Service) -> bool {
 
 /// Ports and secret or config versions that change during an update survive its rollback: clients and passwords have
 /// moved on. Resource limits do not, as only the update's own tasks get them.
-fn carry_into_rollback_spec(back: &mut ServiceSpec, present: &ServiceSpec, wanted: &ServiceSpec) {
-    if back.endpoint == present.endpoint && back.task.networks == present.task.networks {
-        back.endpoint.clone_from(&wanted.endpoint);
+fn carry_into_rollback_spec(rollback_spec: &mut ServiceSpec, present: &ServiceSpec, new_spec: &ServiceSpec) {
+    if rollback_spec.endpoint == present.endpoint && rollback_spec.task.networks == present.task.networks {
+        rollback_spec.endpoint.clone_from(&new_spec.endpoint);
     }
     fn files(spec: &ServiceSpec) -> impl Iterator<Item = &BlobReference> {
         spec.task.container.secrets.iter().chain(&spec.task.container.configs)
     }
-    let container = &mut back.task.container;
-    for (_, new) in files(present).zip(files(wanted)).filter(|(old, new)| old.version != new.version) {
-        let own = container.secrets.iter_mut().chain(&mut container.configs);
-        for own in own.filter(|own| own.blob_id == new.blob_id && !own.updates_in_running_task()) {
-            (own.version, own.in_place) = (new.version, new.in_place);
+    let container = &mut rollback_spec.task.container;
+    for (_, new) in files(present).zip(files(new_spec)).filter(|(old, new)| old.version != new.version) {
+        let reference = container.secrets.iter_mut().chain(&mut container.configs);
+        for reference in
+            reference.filter(|reference| reference.blob_id == new.blob_id && !reference.updates_in_running_task())
+        {
+            (reference.version, reference.in_place) = (new.version, new.in_place);
         }
     }
 }
@@ -190,22 +203,22 @@ fn continued_update_status(
     has_failed: bool,
     now_ns: i64,
 ) -> Option<UpdateStatus> {
-    let (status, present, wanted) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
+    let (status, present, new_spec) = (stored.update_status.clone()?, &stored.spec, &changed.spec);
     let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
     // A user who scales up after a failed update needs tasks that work.
-    let only_scales =
-        present.mode != wanted.mode && ServiceSpec { mode: wanted.mode, ..present.clone() }.has_same_settings(wanted);
+    let only_scales = present.mode != new_spec.mode
+        && ServiceSpec { mode: new_spec.mode, ..present.clone() }.has_same_settings(new_spec);
     let has_old_tasks = || {
         view.tasks_of_service(&stored.id).any(|task| task.is_desired_to_run() && view.is_task_outdated(changed, task))
     };
     match status.state {
-        // The canaries that there are count.
-        UpdateState::Canary if canary_count(present) != canary_count(wanted) => {
+        // Existing canary tasks count towards the new number.
+        UpdateState::Canary if canary_count(present) != canary_count(new_spec) => {
             Some(UpdateStatus { state, message, ..status })
         }
         UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
         UpdateState::Paused if has_failed => {
-            if only_scales || present.task == wanted.task && !has_old_tasks() {
+            if only_scales || present.task == new_spec.task && !has_old_tasks() {
                 return Some(status);
             }
             let since_version = changed.spec_version;
@@ -220,7 +233,7 @@ fn canary_count(spec: &ServiceSpec) -> u64 {
     spec.update.map_or(0, |config| config.canary)
 }
 
-/// The service with its update going on after the canary.
+/// Returns the service with its update resumed after the canary stage.
 pub(super) fn promote_canary(stored: &Service) -> Result<Service, Error> {
     let status =
         stored.update_status.clone().filter(|_| stored.unpromoted_canary_count().is_some()).ok_or_else(|| {
@@ -285,11 +298,11 @@ pub(super) fn start_rollback(view: &View, stored: &Service, now_ns: i64, message
 /// The error for an invalid previous spec. It adds context, since the cause is not in the user's request.
 pub(super) fn rollback_error(service: &Service, error: &Error) -> Error {
     let name = service.name();
-    let words = format!(
+    let message = format!(
         "service {name} cannot go back to its previous spec: {error}. `skep service update` can take back the rest: see \
          PreviousSpec in `skep service inspect {name}`"
     );
-    Error::new(error.kind(), words)
+    Error::new(error.kind(), message)
 }
 
 #[cfg(test)]
@@ -307,8 +320,8 @@ mod tests {
     }
 
     #[test]
-    fn the_same_again_ends_no_update_and_the_way_back_stays() {
-        for (state, kept) in [
+    fn identical_spec_keeps_a_running_update_and_the_rollback_spec() {
+        for (state, keeps_status) in [
             (UpdateState::Paused, true),
             (UpdateState::RollbackPaused, false),
             (UpdateState::Updating, true),
@@ -321,17 +334,17 @@ mod tests {
                 update_status: Some(UpdateStatus { state, ..UpdateStatus::default() }),
                 ..Service::default()
             };
-            let same = with_new_spec(&View::default(), &stored, spec("new"), 0);
-            assert_eq!(same.update_status.is_some(), kept, "{state:?}");
-            assert_eq!(same.previous_spec, Some(spec("old")));
+            let reapplied = with_new_spec(&View::default(), &stored, spec("new"), 0);
+            assert_eq!(reapplied.update_status.is_some(), keeps_status, "{state:?}");
+            assert_eq!(reapplied.previous_spec, Some(spec("old")));
             let other = with_new_spec(&View::default(), &stored, spec("newer"), 0);
-            let back = if state == UpdateState::Paused { "old" } else { "new" };
-            assert_eq!((other.update_status, other.previous_spec), (None, Some(spec(back))));
+            let rollback_image = if state == UpdateState::Paused { "old" } else { "new" };
+            assert_eq!((other.update_status, other.previous_spec), (None, Some(spec(rollback_image))));
         }
     }
 
     #[test]
-    fn a_canary_that_is_being_taken_back_is_no_way_back() {
+    fn canary_being_rolled_back_does_not_become_the_rollback_spec() {
         let careful =
             |image| ServiceSpec { update: Some(UpdateConfig { canary: 1, ..UpdateConfig::default() }), ..spec(image) };
         let stored = Service {
@@ -344,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn other_limits_for_following_the_load_take_no_task_away() {
+    fn changing_autoscale_limits_keeps_the_replica_count_within_them() {
         let up_to = |max_replicas| ServiceSpec {
             autoscale: Some(crate::model::Autoscale { min_replicas: 1, max_replicas, ..Default::default() }),
             ..spec("web")
@@ -352,7 +365,7 @@ mod tests {
         let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });
         let stored = Service { spec: up_to(3), autoscale, ..Service::default() };
         assert_eq!(
-            [4, 2].map(|most| with_new_spec(&View::default(), &stored, up_to(most), 0).effective_replicas(1)),
+            [4, 2].map(|limit| with_new_spec(&View::default(), &stored, up_to(limit), 0).effective_replicas(1)),
             [3, 2]
         );
     }

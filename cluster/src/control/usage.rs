@@ -21,21 +21,21 @@ const QUEUE: usize = 1;
 impl ControlService {
     pub(super) async fn watch_usage(&self, request: WatchUsageRequest) -> Result<Stream<WatchUsageResponse>, Error> {
         let view = self.read_linearizable_view().await?;
-        let wanted = UsageFilter::from_request(&view, &request)?;
+        let filter = UsageFilter::from_request(&view, &request)?;
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(stream_usage(self.clone(), wanted, sender));
+        self.streams.spawn(stream_usage(self.clone(), filter, sender));
         Ok(ReceiverStream::new(receiver).boxed())
     }
 }
 
 async fn stream_usage(
     control: ControlService,
-    wanted: UsageFilter,
+    filter: UsageFilter,
     sender: mpsc::Sender<Result<WatchUsageResponse, Error>>,
 ) {
-    let look = control.looks.subscribe();
+    let subscription = control.usage_hub.subscribe();
     for pause in usage_sample_intervals() {
-        let sums = wanted.sum_usage_by_scope(&control.store.view(), &look.latest_reports());
+        let sums = filter.sum_usage_by_scope(&control.store.view(), &subscription.latest_reports());
         if sender.send(Ok(WatchUsageResponse { sums })).await.is_err() {
             return;
         }
@@ -46,7 +46,7 @@ async fn stream_usage(
                 let _ = sender.send(Err(super::propose_error_to_api(&ProposeError::NoQuorum))).await;
                 return;
             }
-            () = control.surroundings.clock.sleep(pause) => {}
+            () = control.env.clock.sleep(pause) => {}
         }
     }
 }
@@ -54,7 +54,7 @@ async fn stream_usage(
 /// Selects the services or nodes to report on. Pure.
 struct UsageFilter {
     scope: UsageScope,
-    /// Ids of services or nodes; empty: all.
+    /// The IDs of services or nodes. An empty set selects all.
     ids: BTreeSet<String>,
 }
 
@@ -70,21 +70,21 @@ impl UsageFilter {
         Ok(Self { scope, ids: request.refs.iter().map(id).collect::<Result<_, _>>()? })
     }
 
-    fn sum_usage_by_scope(&self, view: &View, told: &UsageByNode) -> Vec<UsageSum> {
+    fn sum_usage_by_scope(&self, view: &View, reports: &UsageByNode) -> Vec<UsageSum> {
         let mut sums: Vec<UsageSum> = match self.scope {
             UsageScope::Services => {
                 let services = view
                     .services()
                     .values()
                     .filter(|it| !it.pending_delete && refs::matches_id_filter(&self.ids, &it.id));
-                let sum = |id: &str, name: &str| sum_usage(view, told, id, name, view.tasks_of_service(id));
+                let sum = |id: &str, name: &str| sum_usage(view, reports, id, name, view.tasks_of_service(id));
                 services.map(|service| sum(&service.id, service.name())).collect()
             }
             UsageScope::Nodes => {
                 let nodes = view.nodes().values().filter(|node| refs::matches_id_filter(&self.ids, &node.id));
                 let sum = |node: &Node| UsageSum {
                     memory_limit_bytes: node_memory_bytes(node),
-                    ..sum_usage(view, told, &node.id, node.hostname(), view.tasks_of_node(&node.id))
+                    ..sum_usage(view, reports, &node.id, node.hostname(), view.tasks_of_node(&node.id))
                 };
                 nodes.map(|node| sum(node)).collect()
             }
@@ -101,7 +101,7 @@ fn node_memory_bytes(node: &Node) -> u64 {
 
 fn sum_usage<'a>(
     view: &View,
-    told: &UsageByNode,
+    reports: &UsageByNode,
     id: &str,
     name: &str,
     tasks: impl Iterator<Item = &'a Arc<Task>>,
@@ -115,7 +115,7 @@ fn sum_usage<'a>(
         sum.running += 1;
         let limit = task.spec.resources.limits.memory_bytes.max(0).unsigned_abs();
         sum.memory_limit_bytes += if limit == 0 { node_memory_bytes(node) } else { limit.min(node_memory_bytes(node)) };
-        let Some(usage) = told.get(&task.node_id).and_then(|of_node| of_node.get(&task.id)) else { continue };
+        let Some(usage) = reports.get(&task.node_id).and_then(|of_node| of_node.get(&task.id)) else { continue };
         sum.measured += 1;
         sum.nano_cpus += usage.nano_cpus;
         sum.memory_bytes += usage.memory_bytes;
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_are_added_up_by_service_and_by_node() {
+    async fn task_usage_is_summed_by_service_and_by_node() {
         let store = MemoryStore::new();
         let tasks = [
             task("a", "n1", TaskState::Running, 30),
@@ -164,14 +164,14 @@ mod tests {
         let service = create(Service { id: "s".into(), ..Service::default() });
         store.propose(nodes.chain([service]).chain(tasks.map(create)).collect()).await.unwrap();
         let usage = |id: &str| TaskUsage { task_id: id.into(), nano_cpus: 5, memory_bytes: 7, ..TaskUsage::default() };
-        let told = UsageByNode::from([("n1".into(), [("a".into(), usage("a"))].into())]);
+        let reports = UsageByNode::from([("n1".into(), [("a".into(), usage("a"))].into())]);
         let sums = |scope, ids: &[&str]| {
-            let wanted = UsageFilter { scope, ids: ids.iter().map(|id| (*id).to_owned()).collect() };
-            let told = wanted.sum_usage_by_scope(&store.view(), &told).into_iter();
+            let usage_filter = UsageFilter { scope, ids: ids.iter().map(|id| (*id).to_owned()).collect() };
+            let reports = usage_filter.sum_usage_by_scope(&store.view(), &reports).into_iter();
             let part = |sum: UsageSum| {
                 (sum.id, [sum.running, sum.measured, sum.memory_bytes, sum.memory_limit_bytes, sum.restarts])
             };
-            told.map(part).collect::<Vec<_>>()
+            reports.map(part).collect::<Vec<_>>()
         };
         assert_eq!(sums(UsageScope::Services, &[]), [("s".to_owned(), [2, 1, 7, 130, 1])]);
         let nodes = [("n1", [1, 1, 7, 100, 0]), ("n2", [1, 0, 0, 100, 1]), ("n3", [0, 0, 0, 100, 0])];
@@ -181,15 +181,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_are_asked_only_while_somebody_looks() {
+    async fn usage_subscription_lasts_only_while_a_client_watches() {
         let (control, _) = control().await;
-        let lookers = control.looks.watch_subscriber_count();
-        let mut answers = control.watch_usage(WatchUsageRequest::default()).await.unwrap();
-        let names = answers.next().await.unwrap().unwrap().sums.into_iter().map(|sum| sum.name).collect::<Vec<_>>();
-        assert_eq!((names, *lookers.borrow()), (vec!["old".into(), "published".into(), "web".into()], 1));
-        drop(answers);
+        let subscribers = control.usage_hub.watch_subscriber_count();
+        let mut responses = control.watch_usage(WatchUsageRequest::default()).await.unwrap();
+        let names = responses.next().await.unwrap().unwrap().sums.into_iter().map(|sum| sum.name).collect::<Vec<_>>();
+        assert_eq!((names, *subscribers.borrow()), (vec!["old".into(), "published".into(), "web".into()], 1));
+        drop(responses);
         control.streams.wait_or_abort_all().await;
-        assert_eq!(*lookers.borrow(), 0);
+        assert_eq!(*subscribers.borrow(), 0);
         let unknown = WatchUsageRequest { refs: vec!["nobody".into()], ..WatchUsageRequest::default() };
         assert_eq!(control.watch_usage(unknown).await.err().map(|error| error.kind()), Some(ErrorKind::NotFound));
     }

@@ -50,7 +50,7 @@ impl ControlService {
             volumes: view.volume_copies().values().map(|copy| volume_status(&view, copy)).collect(),
             operations: view.operations().cloned().collect(),
             targets: view.backup_targets().to_vec(),
-            health: backup_health(&view, self.surroundings.clock.now_ns()),
+            health: backup_health(&view, self.env.clock.now_ns()),
             role: Some(backup_role(&view)),
         })
     }
@@ -68,9 +68,9 @@ impl ControlService {
             require_level(view, VOLUMES_SINCE, "a volume operation")?;
             let view = &with_current_copies(view);
             let nodes = (resolve_current_node(view, &request.from)?, resolve_current_node(view, &request.to)?);
-            let planned = plan_operations(view, &request, nodes, self.surroundings.clock.now_ns())?;
+            let planned = plan_operations(view, &request, nodes, self.env.clock.now_ns())?;
             let with_id = |operation| {
-                let id = self.surroundings.chance.id();
+                let id = self.env.chance.id();
                 (create(VolumeOperation { id: id.clone(), ..operation }), id)
             };
             Ok(planned.into_iter().map(with_id).unzip())

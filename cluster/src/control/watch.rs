@@ -24,23 +24,23 @@ impl ControlService {
     ) -> Result<Stream<WatchServiceResponse>, Error> {
         let view = self.read_linearizable_view().await?;
         let id = refs::resolve_service(&view, &request.r#ref)?.id.clone();
-        let tell = move |before: Option<&View>, view: &View| match before {
+        let build_response = move |before: Option<&View>, view: &View| match before {
             Some(before) => service_changes_since(before, view, &id)
-                .map(|news| if request.changes { news } else { full_snapshot(view, &id) }),
+                .map(|response| if request.changes { response } else { full_snapshot(view, &id) }),
             None => Some(full_snapshot(view, &id)),
         };
-        let told = self.spawn_watch_stream(tell, |news| news.removed);
-        Ok(if request.parts { chunking::split_responses(told) } else { told })
+        let responses = self.spawn_watch_stream(build_response, |response| response.removed);
+        Ok(if request.parts { chunking::split_responses(responses) } else { responses })
     }
 
-    /// Streams what `tell` computes from the previous and the newest state, until `is_last` holds.
+    /// Streams what `build_response` computes from the previous and the newest state, until `is_last` holds.
     pub(super) fn spawn_watch_stream<T: Send + 'static>(
         &self,
-        tell: impl Fn(Option<&View>, &View) -> Option<T> + Send + 'static,
+        build_response: impl Fn(Option<&View>, &View) -> Option<T> + Send + 'static,
         is_last: fn(&T) -> bool,
     ) -> Stream<T> {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        self.streams.spawn(stream_changes(self.clone(), sender, tell, is_last));
+        self.streams.spawn(stream_changes(self.clone(), sender, build_response, is_last));
         ReceiverStream::new(receiver).boxed()
     }
 }
@@ -48,18 +48,18 @@ impl ControlService {
 async fn stream_changes<T: Send>(
     control: ControlService,
     sender: mpsc::Sender<Result<T, Error>>,
-    tell: impl Fn(Option<&View>, &View) -> Option<T> + Send,
+    build_response: impl Fn(Option<&View>, &View) -> Option<T> + Send,
     is_last: fn(&T) -> bool,
 ) {
     let mut views = control.store.watch();
     let mut before: Option<Arc<View>> = None;
     loop {
         let view = views.borrow_and_update().clone();
-        let news = tell(before.as_deref(), &view);
+        let response = build_response(before.as_deref(), &view);
         before = Some(view);
-        if let Some(news) = news {
-            let is_over = is_last(&news);
-            if sender.send(Ok(news)).await.is_err() || is_over {
+        if let Some(response) = response {
+            let is_over = is_last(&response);
+            if sender.send(Ok(response)).await.is_err() || is_over {
                 return;
             }
         }
@@ -93,8 +93,8 @@ fn service_changes_since(before: &View, view: &View, id: &ServiceId) -> Option<W
     let node_ids: BTreeSet<&NodeId> =
         changed.nodes.iter().filter(has_task).chain(tasks.iter().map(|task| &task.node_id)).collect();
     let is_same = !changed.services.contains(id) && tasks.is_empty() && gone_task_ids.is_empty() && node_ids.is_empty();
-    let news = || build_watch_response(view, id, tasks.iter(), node_ids);
-    (!is_same).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..news() })
+    let response = || build_watch_response(view, id, tasks.iter(), node_ids);
+    (!is_same).then(|| WatchServiceResponse { changes: true, gone_task_ids, ..response() })
 }
 
 fn build_watch_response<'a>(
@@ -121,7 +121,7 @@ mod tests {
     use crate::store::{create, remove, update};
 
     #[test]
-    fn who_follows_a_service_is_told_what_changes_of_it() {
+    fn service_watch_reports_only_changes_to_its_tasks_and_their_nodes() {
         let task = |id: &str, service: &str, node: &str| Task {
             id: id.into(),
             service_id: service.into(),
@@ -135,24 +135,24 @@ mod tests {
             let before = view.clone();
             let version = before.version() + 1;
             view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, version).unwrap();
-            let news = service_changes_since(&before, &view, &"web".into());
-            let ids = |news: WatchServiceResponse| {
-                let tasks: Vec<String> = news.tasks.into_iter().map(|task| task.id).collect();
-                let nodes: Vec<String> = news.nodes.into_iter().map(|node| node.id).collect();
-                [tasks, nodes, news.gone_task_ids].map(|ids| ids.join(" "))
+            let response = service_changes_since(&before, &view, &"web".into());
+            let ids = |response: WatchServiceResponse| {
+                let tasks: Vec<String> = response.tasks.into_iter().map(|task| task.id).collect();
+                let nodes: Vec<String> = response.nodes.into_iter().map(|node| node.id).collect();
+                [tasks, nodes, response.gone_task_ids].map(|ids| ids.join(" "))
             };
-            (view.clone(), news.map(ids))
+            (view.clone(), response.map(ids))
         };
         let tasks = [task("a", "web", "n1"), task("b", "web", "n1"), task("c", "db", "n2")];
-        let begun = [node("n1"), node("n2"), service("web"), service("db")].into_iter().chain(tasks.map(create));
-        let (view, _) = after(begun.collect());
+        let initial = [node("n1"), node("n2"), service("web"), service("db")].into_iter().chain(tasks.map(create));
+        let (view, _) = after(initial.collect());
         assert_eq!(full_snapshot(&view, &"web".into()).tasks.len(), 2);
         let stored = |id: &str| Task::clone(&view.tasks()[id]);
-        let told = |tasks: &str, nodes: &str, gone: &str| Some([tasks, nodes, gone].map(str::to_owned));
-        assert_eq!(after(vec![update(stored("b"))]).1, told("b", "n1", ""));
+        let expected = |tasks: &str, nodes: &str, removed: &str| Some([tasks, nodes, removed].map(str::to_owned));
+        assert_eq!(after(vec![update(stored("b"))]).1, expected("b", "n1", ""));
         assert_eq!(after(vec![update(stored("c")), update(Node::clone(&view.nodes()["n2"]))]).1, None);
-        assert_eq!(after(vec![update(Node::clone(&view.nodes()["n1"]))]).1, told("", "n1", ""));
-        assert_eq!(after(vec![remove(ObjectKind::Task, "a")]).1, told("", "", "a"));
-        assert_eq!(after(vec![update(Service::clone(&view.services()["web"]))]).1, told("", "", ""));
+        assert_eq!(after(vec![update(Node::clone(&view.nodes()["n1"]))]).1, expected("", "n1", ""));
+        assert_eq!(after(vec![remove(ObjectKind::Task, "a")]).1, expected("", "", "a"));
+        assert_eq!(after(vec![update(Service::clone(&view.services()["web"]))]).1, expected("", "", ""));
     }
 }

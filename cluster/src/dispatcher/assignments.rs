@@ -28,8 +28,8 @@ impl AssignmentUpdate {
 }
 
 impl From<AssignmentUpdate> for SplicedAssignments {
-    fn from(given: AssignmentUpdate) -> Self {
-        Self::new(given.batch.into(), given.shared)
+    fn from(update: AssignmentUpdate) -> Self {
+        Self::new(update.batch.into(), update.shared)
     }
 }
 
@@ -37,9 +37,9 @@ impl From<AssignmentUpdate> for SplicedAssignments {
 #[derive(Debug, Default)]
 pub(crate) struct SentAssignments {
     /// The assignments specific to this node.
-    own: Assignments,
+    node_assignments: Assignments,
     /// The version at which they were computed; 0 forces a recomputation.
-    looked_at: u64,
+    computed_at: u64,
     /// The tables of the node's networks, as last sent to it.
     tables: BTreeMap<NetworkId, Table>,
     /// The configuration of its proxy, likewise.
@@ -61,45 +61,45 @@ impl SentAssignments {
     /// Forces the node's own assignments to be recomputed next time. Its own status reports trigger no update, so old
     /// versions of its tasks would stay in memory, as would the changes cached for other nodes.
     pub(crate) fn invalidate_cached_assignments(&mut self) {
-        self.looked_at = 0;
+        self.computed_at = 0;
         self.shared.clear();
     }
 
     /// The next update that brings the node in line with `tables`, or its first part; `None` if the node is up to date.
     pub(crate) fn compute_next_update(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
         let mut changes = Vec::new();
-        if self.has_more || self.looked_at == 0 || self.looked_at < tables.node_assignments_version(node_id) {
+        if self.has_more || self.computed_at == 0 || self.computed_at < tables.node_assignments_version(node_id) {
             changes = self.diff_node_assignments(tables.node_specific_assignments(node_id));
-            self.looked_at = tables.view().version();
+            self.computed_at = tables.view().version();
         }
-        let networks = self.own.keys().map_while(|key| match key {
+        let networks = self.node_assignments.keys().map_while(|key| match key {
             AssignmentKey::Network(id) => Some(id),
             _ => None,
         });
         let carried = networks.filter_map(|id| Some((id.clone(), tables.network_table(id)?.clone()))).collect();
         let mut shared = self.diff_network_tables(carried, &mut changes);
-        let known = std::mem::replace(&mut self.proxy, tables.proxy_table(node_id).cloned());
+        let previous = std::mem::replace(&mut self.proxy, tables.proxy_table(node_id).cloned());
         match &self.proxy {
-            Some(table) => shared.extend(table.changes_since(known.as_ref())),
-            None => changes.extend(known.iter().flat_map(Table::changes_removing_all_entries)),
+            Some(table) => shared.extend(table.changes_since(previous.as_ref())),
+            None => changes.extend(previous.iter().flat_map(Table::changes_removing_all_entries)),
         }
         self.build_update(changes, shared)
     }
 
-    fn diff_node_assignments(&mut self, mut own: Assignments) -> Vec<Change> {
-        self.defer_excess_secrets(&mut own);
-        let (mut changes, mut news) = (Vec::new(), Vec::new());
-        for pair in self.own.iter().merge_join_by(&own, |(sent, _), (key, _)| sent.cmp(key)) {
+    fn diff_node_assignments(&mut self, mut desired: Assignments) -> Vec<Change> {
+        self.defer_excess_secrets(&mut desired);
+        let (mut changes, mut puts) = (Vec::new(), Vec::new());
+        for pair in self.node_assignments.iter().merge_join_by(&desired, |(sent, _), (key, _)| sent.cmp(key)) {
             match pair {
                 EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
                 EitherOrBoth::Both((_, sent), (_, assignment)) if sent.has_same_content(assignment) => {}
                 EitherOrBoth::Both(_, (_, assignment)) | EitherOrBoth::Right((_, assignment)) => {
-                    news.push(Change::Put(assignment.clone()));
+                    puts.push(Change::Put(assignment.clone()));
                 }
             }
         }
-        changes.append(&mut news);
-        self.own = own;
+        changes.append(&mut puts);
+        self.node_assignments = desired;
         changes
     }
 
@@ -110,11 +110,12 @@ impl SentAssignments {
         tables: BTreeMap<NetworkId, Table>,
         changes: &mut Vec<Change>,
     ) -> Vec<EncodedChanges> {
-        let left = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
-        changes.extend(left.flat_map(|(_, table)| table.changes_removing_all_entries()));
-        let news = tables.iter().filter_map(|(network, table)| table.changes_since(self.tables.get(network))).collect();
+        let removed = self.tables.iter().filter(|(network, _)| !tables.contains_key(*network));
+        changes.extend(removed.flat_map(|(_, table)| table.changes_removing_all_entries()));
+        let deltas =
+            tables.iter().filter_map(|(network, table)| table.changes_since(self.tables.get(network))).collect();
         self.tables = tables;
-        news
+        deltas
     }
 
     fn build_update(&mut self, changes: Vec<Change>, shared: Vec<EncodedChanges>) -> Option<AssignmentUpdate> {
@@ -130,18 +131,18 @@ impl SentAssignments {
     }
 
     /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
-    fn defer_excess_secrets(&mut self, wanted: &mut Assignments) {
+    fn defer_excess_secrets(&mut self, desired: &mut Assignments) {
         let mut bytes = 0;
-        let before = wanted.len();
-        wanted.retain(|key, assignment| match assignment {
-            Assignment::Blob(blob) if !self.own.contains_key(key) => {
-                let fits = bytes == 0 || bytes + blob.data.len() <= BLOB_BYTES_MAX;
-                bytes += if fits { blob.data.len() } else { 0 };
+        let before = desired.len();
+        desired.retain(|key, assignment| match assignment {
+            Assignment::Blob(secret) if !self.node_assignments.contains_key(key) => {
+                let fits = bytes == 0 || bytes + secret.data.len() <= BLOB_BYTES_MAX;
+                bytes += if fits { secret.data.len() } else { 0 };
                 fits
             }
             _ => true,
         });
-        self.has_more = wanted.len() < before;
+        self.has_more = desired.len() < before;
     }
 }
 
@@ -161,13 +162,13 @@ mod tests {
         tasks.iter().map(assignment).map(|assignment| (assignment.key(), assignment)).collect()
     }
 
-    fn step(sent: &mut SentAssignments, own: Assignments) -> Option<Batch> {
-        let changes = sent.diff_node_assignments(own);
-        sent.build_update(changes, Vec::new()).map(|parcel| parcel.batch)
+    fn step(sent: &mut SentAssignments, desired: Assignments) -> Option<Batch> {
+        let changes = sent.diff_node_assignments(desired);
+        sent.build_update(changes, Vec::new()).map(|update| update.batch)
     }
 
     #[test]
-    fn the_complete_set_comes_first_and_then_only_differences() {
+    fn assignments_are_sent_as_a_complete_set_and_then_as_deltas() {
         let mut sent = SentAssignments::default();
         let first = step(&mut sent, set(&[("a", TaskState::Running, TaskState::Assigned)])).unwrap();
         assert_eq!((first.complete, first.changes.len()), (true, 1));
@@ -180,22 +181,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_for_one_message_comes_in_several() {
-        let blob = |index: usize| {
-            let blob = AssignedBlob { id: index.to_string(), data: vec![0; 1 << 20].into(), ..AssignedBlob::default() };
-            Assignment::Blob(Arc::new(blob))
+    fn large_secret_assignments_are_split_across_messages() {
+        let secret = |index: usize| {
+            let secret =
+                AssignedBlob { id: index.to_string(), data: vec![0; 1 << 20].into(), ..AssignedBlob::default() };
+            Assignment::Blob(Arc::new(secret))
         };
-        let wanted: Assignments = (0..40).map(blob).map(|blob| (blob.key(), blob)).collect();
+        let desired: Assignments = (0..40).map(secret).map(|secret| (secret.key(), secret)).collect();
         let mut sent = SentAssignments::default();
         let mut batches = Vec::new();
-        while let Some(batch) = step(&mut sent, wanted.clone()) {
+        while let Some(batch) = step(&mut sent, desired.clone()) {
             batches.push((batch.complete, batch.changes.len(), sent.has_more));
         }
         assert_eq!(batches, [(true, 16, true), (false, 16, true), (false, 8, false)]);
     }
 
     #[test]
-    fn an_empty_first_set_is_sent_too() {
+    fn empty_initial_assignment_set_is_sent() {
         let mut sent = SentAssignments::default();
         assert!(step(&mut sent, Assignments::new()).unwrap().complete);
         assert!(step(&mut sent, Assignments::new()).is_none());

@@ -9,7 +9,7 @@ use crate::store::{DebounceBypass, View};
 const FAST_BATCHES: usize = 8;
 const FAST_DELAY: Duration = Duration::from_millis(5);
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// What counts as a pause.
+/// The time without changes after which batches use the short delay again.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Debounce state for one kind of change.
@@ -47,17 +47,17 @@ mod tests {
     use crate::store::{MemoryStore, Store, create};
 
     #[test]
-    fn little_news_is_passed_on_soon_and_much_together() {
-        let (begun, mut pacing) = (Instant::now(), Debouncer::default());
+    fn debouncer_uses_short_delay_after_a_pause_and_long_delay_under_load() {
+        let (start, mut pacing) = (Instant::now(), Debouncer::default());
         let mut at =
-            |milliseconds| pacing.next_batch_delay(&View::default(), begun + Duration::from_millis(milliseconds));
-        assert!((0..8).all(|turn| at(turn * 10) == FAST_DELAY));
+            |milliseconds| pacing.next_batch_delay(&View::default(), start + Duration::from_millis(milliseconds));
+        assert!((0..8).all(|index| at(index * 10) == FAST_DELAY));
         assert_eq!((at(80), at(130), at(629)), (BATCH_DELAY, BATCH_DELAY, BATCH_DELAY));
         assert_eq!(at(1129), FAST_DELAY);
     }
 
     #[tokio::test]
-    async fn the_fewer_nodes_there_are_the_less_they_wait_for_each_other() {
+    async fn status_report_batch_delay_grows_with_the_node_count() {
         let (store, now, mut pacing) = (MemoryStore::new(), Instant::now(), Debouncer::default());
         (0..FAST_BATCHES).for_each(|_| _ = pacing.next_batch_delay(&store.view(), now));
         let mut waits = Vec::new();

@@ -28,7 +28,7 @@ pub(super) struct ApplyProgress {
     /// The node sends acknowledgements.
     acknowledges: bool,
     /// The tables version up to which everything has been sent.
-    told: u64,
+    sent_version: u64,
     /// The sets that the node has yet to apply, in order: the tables version sent before each set, and the set's
     /// number.
     pending: VecDeque<(u64, u64)>,
@@ -49,10 +49,10 @@ impl ApplyProgress {
             let is_full = self.pending.len() >= PENDING_SETS_MAX;
             match self.pending.back_mut().filter(|_| is_full) {
                 Some(last) => last.1 = part,
-                None => self.pending.push_back((self.told, part)),
+                None => self.pending.push_back((self.sent_version, part)),
             }
         }
-        self.told = version;
+        self.sent_version = version;
     }
 
     /// Records that the node has applied this set and all earlier ones.
@@ -65,7 +65,7 @@ impl ApplyProgress {
 
     /// Whether the node has applied, or at least been sent, the tables of `version`.
     fn has_applied_version(&self, version: u64) -> bool {
-        self.told >= version && self.pending.front().is_none_or(|(behind, _)| *behind >= version)
+        self.sent_version >= version && self.pending.front().is_none_or(|(behind, _)| *behind >= version)
     }
 }
 
@@ -74,14 +74,14 @@ impl ApplyProgress {
 async fn wait_for_applied_version(
     progress: &watch::Sender<ApplyProgress>,
     version: u64,
-    late: impl Future<Output = ()>,
+    timeout: impl Future<Output = ()>,
 ) -> bool {
-    let mut seen = progress.subscribe();
-    let settled = async { seen.wait_for(|it| it.hangs || it.has_applied_version(version)).await.is_ok() };
+    let mut receiver = progress.subscribe();
+    let applied_or_hung = async { receiver.wait_for(|it| it.hangs || it.has_applied_version(version)).await.is_ok() };
     tokio::select! {
         biased;
-        _ = settled => {}
-        () = late => {
+        _ = applied_or_hung => {}
+        () = timeout => {
             // A node with nothing pending would send no acknowledgement to clear the flag.
             progress.send_modify(|progress| progress.hangs = !progress.pending.is_empty());
         }
@@ -117,12 +117,12 @@ impl Shared {
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
                 unsure |= !session.progress.borrow().acknowledges;
                 let acknowledged = async move {
-                    let late = self.surroundings.clock.sleep(self.timing.drain_timeout()).map(|()| {
+                    let timeout = self.env.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
                          balancer; it may still send connections to stopping tasks");
                     });
                     tokio::select! {
-                        acknowledged = wait_for_applied_version(&session.progress, version, late) => acknowledged,
+                        acknowledged = wait_for_applied_version(&session.progress, version, timeout) => acknowledged,
                         () = session.ended.cancelled() => true,
                     }
                 };
@@ -136,20 +136,20 @@ impl Shared {
     /// Whether a node with a proxy applies the tables of `version`, or is marked as down, in time. The end of a session does
     /// not count: the proxy keeps serving while its agent restarts or looks for a new leader.
     pub(super) async fn wait_for_proxy(&self, node: &NodeId, version: u64) -> bool {
-        let clock = &self.surroundings.clock;
-        let mut late = std::pin::pin!(clock.sleep(self.timing.drain_timeout()).map(|()| {
+        let clock = &self.env.clock;
+        let mut timeout = std::pin::pin!(clock.sleep(self.timing.drain_timeout()).map(|()| {
             tracing::warn!(node.id = %node, "timed out waiting for the node to update its proxy");
         }));
         while self.store.view().node(node).is_some_and(|node| !node.is_down()) {
             // Cancel safe: all arms only wait.
             if let Some(session) = self.sessions.session_of(node) {
                 tokio::select! {
-                applied = wait_for_applied_version(&session.progress, version, late.as_mut()) => return applied,
+                applied = wait_for_applied_version(&session.progress, version, timeout.as_mut()) => return applied,
                 () = session.ended.cancelled() => {}
                 }
             }
             tokio::select! {
-            () = late.as_mut() => return false,
+            () = timeout.as_mut() => return false,
             () = clock.sleep(self.timing.scaled_millis(SESSION_POLL_MS)) => {}
             }
         }
@@ -162,13 +162,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_in_force_when_all_parts_that_tell_of_it_are() {
+    fn tables_version_is_applied_once_the_node_acknowledges_all_its_batches() {
         let mut node = ApplyProgress::new(true);
         node.record_sent(10, Some(1));
         assert!(!node.has_applied_version(10));
         node.record_applied(1);
         assert!(node.has_applied_version(10) && !node.has_applied_version(11));
-        // What concerns others only changes nothing here.
+        // A version that affects only other nodes needs no acknowledgement.
         node.record_sent(12, None);
         assert!(node.has_applied_version(12));
         node.record_sent(15, Some(3));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hangs_is_waited_for_once_and_again_when_it_goes_on() {
+    fn draining_skips_a_hung_node_until_it_acknowledges_again() {
         let node = watch::Sender::new(ApplyProgress::new(true));
         let at_once = |version| wait_for_applied_version(&node, version, std::future::pending()).now_or_never();
         node.send_modify(|node| (1..=2).for_each(|version| node.record_sent(version, Some(version))));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn who_applies_nothing_costs_no_memory_and_who_tells_nothing_is_believed() {
+    fn pending_acks_are_bounded_and_nodes_without_acks_count_as_applied() {
         let (mut stuck, mut silent) = (ApplyProgress::new(true), ApplyProgress::new(false));
         for version in 1..10_000 {
             stuck.record_sent(version, Some(version));

@@ -21,7 +21,7 @@ impl Shared {
     /// # Errors
     /// If that session lasts longer than one with a dead connection could.
     pub(super) async fn reject_duplicate_node(&self, caller: &Caller) -> Result<(), Status> {
-        let (clock, timing) = (&self.surroundings.clock, self.timing);
+        let (clock, timing) = (&self.env.clock, self.timing);
         let deadline = clock.instant()
             + timing.keepalive_interval()
             + timing.keepalive_timeout()

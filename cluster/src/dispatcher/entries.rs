@@ -129,21 +129,23 @@ impl EntriesBuilder<'_> {
         for network in networks {
             add(&network.target, network.aliases.clone(), Vec::new());
         }
-        // Without virtual addresses, only its update tells that tasks may still serve on a network that it has given up.
-        let is_through = matches!(service.update_state(), UpdateState::Completed | UpdateState::RollbackCompleted);
-        let left = service.previous_spec.iter().filter(|spec| !is_through && spec.endpoint.mode == EndpointMode::Dnsrr);
-        for network in
-            left.flat_map(|spec| &spec.task.networks).filter(|network| !service.is_attached_to_network(&network.target))
+        // Without virtual IPs, only the update state shows that tasks may still serve on a network that the service has left.
+        let is_completed = matches!(service.update_state(), UpdateState::Completed | UpdateState::RollbackCompleted);
+        let previous_specs =
+            service.previous_spec.iter().filter(|spec| !is_completed && spec.endpoint.mode == EndpointMode::Dnsrr);
+        for network in previous_specs
+            .flat_map(|spec| &spec.task.networks)
+            .filter(|network| !service.is_attached_to_network(&network.target))
         {
             add(&network.target, network.aliases.clone(), Vec::new());
         }
-        // A service that was taken back has the addresses of its update until it gets others: those lead to no ports.
+        // A rolled-back service keeps the virtual IPs of its update until it gets new ones. They forward to no ports.
         for vip in &endpoint.virtual_ips {
             if view.networks().get(&vip.network_id).is_some_and(|network| network.spec.ingress) {
                 let ports = endpoint.ports.iter().filter(|p| p.is_ingress()).cloned();
                 add(&vip.network_id, Vec::new(), ports.collect());
             } else if !service.is_attached_to_network(&vip.network_id) {
-                // Tasks that an update has not reached still serve there.
+                // Tasks that the update has not replaced yet still serve on this network.
                 let mut before = service.previous_spec.iter().flat_map(|spec| &spec.task.networks);
                 let aliases = before.find(|network| network.target == vip.network_id).map(|it| it.aliases.clone());
                 add(&vip.network_id, aliases.unwrap_or_default(), Vec::new());
@@ -166,14 +168,14 @@ impl EntriesBuilder<'_> {
         if !task.is_on_its_node() {
             return;
         }
-        let answers = node_reachability(self.view, &task.node_id).is_some_and(|(_, answers)| answers);
-        let running = task.state() == TaskState::Running && answers;
-        let wanted = task.is_desired_to_run() && !task.status.draining;
+        let is_reachable = node_reachability(self.view, &task.node_id).is_some_and(|(_, is_reachable)| is_reachable);
+        let running = task.state() == TaskState::Running && is_reachable;
+        let should_serve = task.is_desired_to_run() && !task.status.draining;
         let hostname = task_hostname(self.view, task);
         for network in task.networks.iter().filter(|n| !n.address.is_empty()) {
             // A host name must not shadow a service name, or lookups would bypass the virtual IP.
-            let mut taken = network.aliases.iter().chain([&task.service_annotations.name, &task.annotations.name]);
-            let host = hostname.as_deref().filter(|host| !taken.any(|name| name.eq_ignore_ascii_case(host)));
+            let mut used_names = network.aliases.iter().chain([&task.service_annotations.name, &task.annotations.name]);
+            let host = hostname.as_deref().filter(|host| !used_names.any(|name| name.eq_ignore_ascii_case(host)));
             let names = std::iter::once(task.name()).chain(host).filter(|name| !name.is_empty());
             let route_ports = self.route_ports(task, &network.network_id);
             self.add_endpoint(NetworkEndpoint {
@@ -182,8 +184,8 @@ impl EntriesBuilder<'_> {
                 node_id: task.node_id.clone(),
                 service_id: task.service_id.clone(),
                 task_id: task.id.clone(),
-                serving: running && wanted,
-                draining: running && !wanted,
+                serving: running && should_serve,
+                draining: running && !should_serve,
                 route_ports,
                 names: names.map(str::to_owned).collect(),
                 ..NetworkEndpoint::default()

@@ -25,7 +25,7 @@ type Sender<T> = mpsc::Sender<Result<T, Status>>;
 impl Shared {
     /// Runs `work` on the blocking pool; `None` if the runtime shuts down.
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let done = self.surroundings.run_blocking(work).await;
+        let done = self.env.run_blocking(work).await;
         let failed = "cannot compute the assignments for the nodes";
         done.inspect_err(|error| tracing::error!(%error, "{failed}")).ok()
     }
@@ -37,24 +37,24 @@ impl Shared {
         let Some(mut directory) = self.run_blocking(|| Directory::new(view)).await else { return };
         self.tables.send_replace(Arc::new(directory.tables()));
         self.sessions.notify_affected_sessions(&AffectedNodes::All);
-        let (clock, mut pacing) = (&self.surroundings.clock, Debouncer::default());
+        let (clock, mut pacing) = (&self.env.clock, Debouncer::default());
         while watch.changed().await.is_ok() {
             let wait = pacing.next_batch_delay(&watch.borrow(), clock.instant());
             clock.sleep(wait).await;
             let view = watch.borrow_and_update().clone();
             let advanced = self.run_blocking(move || {
-                let concerned = directory.advance_to_view(view);
-                (directory, concerned)
+                let affected = directory.advance_to_view(view);
+                (directory, affected)
             });
-            let Some((advanced, concerned)) = advanced.await else { return };
+            let Some((advanced, affected)) = advanced.await else { return };
             directory = advanced;
             // Publish the tables before waking their readers.
             self.tables.send_replace(Arc::new(directory.tables()));
-            self.sessions.notify_affected_sessions(&concerned);
+            self.sessions.notify_affected_sessions(&affected);
         }
     }
 
-    /// The newest tables, once they are those of `version` or later; `None` when the stream is over before that.
+    /// Waits until the tables reach `version`, and returns the newest. Returns `None` if the stream ends first.
     async fn wait_for_tables_version<T>(
         &self,
         version: u64,
@@ -74,7 +74,7 @@ async fn wait_for_stream_end<T>(session: &Session, sender: &Sender<T>) {
     tokio::select! {
         () = sender.closed() => {}
         () = session.ended.cancelled() => {
-            // A reader that is gone needs no reason.
+            // Ignore the error: the node may have closed the stream.
             let _ = sender.try_send(Err(Status::aborted("the session has ended: register again")));
         }
     }
@@ -89,31 +89,34 @@ struct SessionSnapshot {
     /// Whether the node is on an encrypted overlay.
     encrypts: bool,
     /// A client is watching task resource usage.
-    is_looked_at: bool,
+    is_usage_watched: bool,
 }
 
 impl SessionSnapshot {
-    fn new(tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> Self {
+    fn new(tables: &Tables, object: &Arc<Node>, is_usage_watched: bool) -> Self {
         let mut node = api::Node::from(Node::clone(object));
-        // What changes with every registration is no news to the node itself.
+        // Omit the fields that change with every registration, which the node does not need.
         node.meta = None;
         node.description = None;
         node.status = None;
         node.authority = None;
-        let carried = object.attachments.iter().filter_map(|own| tables.view().networks().get(&own.network_id));
+        let carried =
+            object.attachments.iter().filter_map(|attachment| tables.view().networks().get(&attachment.network_id));
         let encrypts = carried.into_iter().any(|network| network.is_encrypted());
-        Self { object: object.clone(), node, common: tables.cluster_settings().clone(), encrypts, is_looked_at }
+        Self { object: object.clone(), node, common: tables.cluster_settings().clone(), encrypts, is_usage_watched }
     }
 
     /// Whether nothing in the snapshot has been written since.
-    fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_looked_at: bool) -> bool {
+    fn is_up_to_date(&self, tables: &Tables, object: &Arc<Node>, is_usage_watched: bool) -> bool {
         Arc::ptr_eq(&self.object, object)
             && Arc::ptr_eq(&self.common, tables.cluster_settings())
-            && self.is_looked_at == is_looked_at
+            && self.is_usage_watched == is_usage_watched
     }
 
     fn has_same_content(&self, other: &Self) -> bool {
-        self.node == other.node && Arc::ptr_eq(&self.common, &other.common) && self.is_looked_at == other.is_looked_at
+        self.node == other.node
+            && Arc::ptr_eq(&self.common, &other.common)
+            && self.is_usage_watched == other.is_usage_watched
     }
 
     fn message(&self, session: &Session) -> SessionMessage {
@@ -129,7 +132,7 @@ impl SessionSnapshot {
             underlay_mtu: common.underlay_mtu,
             untranslated: common.untranslated,
             network_keys: if self.encrypts { common.network_keys } else { Vec::new() },
-            is_looked_at: self.is_looked_at,
+            is_looked_at: self.is_usage_watched,
             is_alone: common.is_alone,
         }
     }
@@ -143,29 +146,29 @@ pub(super) async fn stream_session_messages(
     version: u64,
     sender: Sender<SessionMessage>,
 ) {
-    let (mut news, mut looks) = (session.news.subscribe(), shared.looks.watch_subscriber_count());
+    let (mut updates, mut usage_watchers) = (session.updates.subscribe(), shared.usage_hub.watch_subscriber_count());
     let mut last: Option<SessionSnapshot> = None;
     while let Some(tables) = shared.wait_for_tables_version(version, session, &sender).await {
         let Some(node) = tables.view().nodes().get(node_id) else {
             shared.sessions.remove_node_session(node_id);
-            // The reader may be gone already.
+            // The node may have closed the stream already.
             let _ = sender.send(Err(Status::not_found(crate::error::node_removed_message(node_id)))).await;
             return;
         };
-        let is_looked_at = *looks.borrow_and_update() > 0;
-        if !last.as_ref().is_some_and(|last| last.is_up_to_date(&tables, node, is_looked_at)) {
-            let told = SessionSnapshot::new(&tables, node, is_looked_at);
-            let is_news = !last.as_ref().is_some_and(|last| last.has_same_content(&told));
-            if is_news && sender.send(Ok(told.message(session))).await.is_err() {
+        let is_usage_watched = *usage_watchers.borrow_and_update() > 0;
+        if !last.as_ref().is_some_and(|last| last.is_up_to_date(&tables, node, is_usage_watched)) {
+            let snapshot = SessionSnapshot::new(&tables, node, is_usage_watched);
+            let has_changed = !last.as_ref().is_some_and(|last| last.has_same_content(&snapshot));
+            if has_changed && sender.send(Ok(snapshot.message(session))).await.is_err() {
                 return;
             }
-            last = Some(told);
+            last = Some(snapshot);
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
-            goes_on = wait_for_update(&mut news, session, &sender) => if !goes_on { return },
-            // The sender is in `shared`.
-            _ = looks.changed() => {}
+            goes_on = wait_for_update(&mut updates, session, &sender) => if !goes_on { return },
+            // This cannot fail, because `shared` holds the sender.
+            _ = usage_watchers.changed() => {}
         }
     }
 }
@@ -178,22 +181,22 @@ pub(super) async fn send_assignments(
     version: u64,
     sender: Sender<SplicedAssignments>,
 ) {
-    let mut news = session.news.subscribe();
+    let mut updates = session.updates.subscribe();
     let mut sent = SentAssignments::default();
     loop {
         let Some(tables) = shared.wait_for_tables_version(version, &session, &sender).await else { return };
         let message = if sent.is_empty() {
-            // It is never closed.
-            let _turn = shared.complete_sets.acquire().await;
-            // They may have changed meanwhile.
+            // The semaphore is never closed.
+            let _permit = shared.complete_sets.acquire().await;
+            // The tables may have changed while this task waited for the permit.
             let (tables, node_id) = (shared.tables.borrow().clone(), node_id.clone());
             let session = session.clone();
             let complete = shared.run_blocking(move || {
                 let message = message(&mut sent, &tables, &node_id, &session);
                 (sent, message)
             });
-            let Some((begun, message)) = complete.await else { return };
-            sent = begun;
+            let Some((initial_state, message)) = complete.await else { return };
+            sent = initial_state;
             message
         } else {
             message(&mut sent, &tables, &node_id, &session)
@@ -208,8 +211,8 @@ pub(super) async fn send_assignments(
         }
         // Cancel safe: both arms only wait.
         tokio::select! {
-            goes_on = wait_for_update(&mut news, &session, &sender) => if !goes_on { return },
-            () = shared.surroundings.clock.sleep(REFRESH_INTERVAL) => sent.invalidate_cached_assignments(),
+            goes_on = wait_for_update(&mut updates, &session, &sender) => if !goes_on { return },
+            () = shared.env.clock.sleep(REFRESH_INTERVAL) => sent.invalidate_cached_assignments(),
         }
     }
 }
@@ -220,12 +223,12 @@ fn message(
     node_id: &NodeId,
     session: &Session,
 ) -> Option<SplicedAssignments> {
-    let parcel = sent.compute_next_update(tables, node_id);
-    let part = parcel.as_ref().filter(|parcel| parcel.affects_networks()).map(|_| sent.sequence);
+    let update = sent.compute_next_update(tables, node_id);
+    let part = update.as_ref().filter(|update| update.affects_networks()).map(|_| sent.sequence);
     session.progress.send_modify(|progress| progress.record_sent(tables.view().version(), part));
-    let parcel = parcel?;
-    log_sent_tasks(&parcel.batch);
-    Some(parcel.into())
+    let update = update?;
+    log_sent_tasks(&update.batch);
+    Some(update.into())
 }
 
 fn log_sent_tasks(batch: &Batch) {
@@ -239,14 +242,14 @@ fn log_sent_tasks(batch: &Batch) {
     }
 }
 
-/// Waits for something that concerns the node; false when the stream is over.
+/// Waits for a change that affects the node. Returns false when the stream ends.
 async fn wait_for_update<T>(
-    news: &mut tokio::sync::watch::Receiver<()>,
+    updates: &mut tokio::sync::watch::Receiver<()>,
     session: &Session,
     sender: &Sender<T>,
 ) -> bool {
     tokio::select! {
-        changed = news.changed() => changed.is_ok(),
+        changed = updates.changed() => changed.is_ok(),
         () = wait_for_stream_end(session, sender) => false,
     }
 }

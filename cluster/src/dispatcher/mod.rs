@@ -63,7 +63,7 @@ const MASS_FAILURE_MESSAGE: &str =
 /// Status message of a manager whose agent has announced a restart. It is stored for the next leader, since the one
 /// that stops may be this leader.
 const AGENT_RESTART_MESSAGE: &str = "its agent stops to start again";
-/// Messages on their way to a node; a slower reader holds up only its own stream.
+/// The number of messages queued for a node. A slow node blocks only its own stream.
 const STREAM_DEPTH: usize = 4;
 /// The state schema version from which managers support node network reports.
 const REPORTS_SINCE: u32 = 1;
@@ -71,7 +71,7 @@ const REPORTS_SINCE: u32 = 1;
 /// Checks whether nodes are silent because this manager was unreachable.
 pub(crate) type UnreachabilityCheck = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// The service; cheap to clone.
+/// The dispatcher's gRPC service. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Dispatcher {
     shared: Arc<Shared>,
@@ -79,7 +79,7 @@ pub(crate) struct Dispatcher {
 
 struct Shared {
     store: Arc<dyn Store>,
-    surroundings: AgentEnv,
+    env: AgentEnv,
     timing: Timing,
     stop: CancellationToken,
     sessions: Arc<Sessions>,
@@ -89,48 +89,48 @@ struct Shared {
     usages: usage::Usages,
     loads: usage::Loads,
     node_reports: NodeReports,
-    looks: UsageHub,
+    usage_hub: UsageHub,
     /// The state distributed to nodes, at the newest computed version.
     tables: watch::Sender<Arc<Tables>>,
     complete_sets: Semaphore,
-    complaints: LogThrottle,
-    excuse: OnceLock<UnreachabilityCheck>,
+    log_throttle: LogThrottle,
+    unreachability_check: OnceLock<UnreachabilityCheck>,
 }
 
 impl Dispatcher {
     /// A dispatcher over `store`, for as long as this manager leads (until `stop`).
-    pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, surroundings: AgentEnv, stop: CancellationToken) -> Self {
+    pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, env: AgentEnv, stop: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
                 timing,
                 stop,
-                sessions: Arc::new(Sessions::new(surroundings.clone(), timing)),
-                streams: StreamTasks::new(surroundings.clock.clone()),
-                complaints: LogThrottle::new(surroundings.clock.clone()),
-                surroundings,
+                sessions: Arc::new(Sessions::new(env.clone(), timing)),
+                streams: StreamTasks::new(env.clock.clone()),
+                log_throttle: LogThrottle::new(env.clock.clone()),
+                env,
                 nodes: NodeChanges::new(),
                 reports: TaskStatusQueue::default(),
                 usages: usage::Usages::default(),
                 loads: usage::Loads::default(),
                 node_reports: NodeReports::default(),
-                looks: UsageHub::default(),
+                usage_hub: UsageHub::default(),
                 tables: watch::Sender::default(),
                 complete_sets: Semaphore::new(feeds::FULL_SYNCS_MAX),
-                excuse: OnceLock::new(),
+                unreachability_check: OnceLock::new(),
             }),
         }
     }
 
     /// Sets the check that runs before any node is marked as down.
-    pub(crate) fn with_unreachability_check(self, excuse: UnreachabilityCheck) -> Self {
-        self.shared.excuse.get_or_init(|| excuse);
+    pub(crate) fn with_unreachability_check(self, check: UnreachabilityCheck) -> Self {
+        self.shared.unreachability_check.get_or_init(|| check);
         self
     }
 
     /// Where task resource usage is published for watching clients.
     pub(crate) fn usage_watchers(&self) -> UsageHub {
-        self.shared.looks.clone()
+        self.shared.usage_hub.clone()
     }
 
     /// What the nodes report about their health.
@@ -183,13 +183,13 @@ impl Shared {
     /// rejoined.
     fn find_node_with_same_address(&self, addr: &str, node: &NodeId) -> Option<Arc<Node>> {
         let view = self.store.view();
-        let is_there = |other: &&Arc<Node>| {
+        let has_same_address = |other: &&Arc<Node>| {
             other.id != *node
                 && !other.is_down()
                 && other.data_path() == Some(addr)
                 && self.sessions.is_node_alive(&other.id)
         };
-        view.nodes().values().find(is_there).cloned()
+        view.nodes().values().find(has_same_address).cloned()
     }
 
     /// A new leader does not know which nodes are alive, so each has to register again. Returns the nodes whose agents
@@ -201,7 +201,7 @@ impl Shared {
         let alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
         let ids: Vec<NodeId> = view.nodes().values().filter(alive).map(|node| node.id.clone()).collect();
         self.sessions.await_node_registration(ids.iter(), self.heartbeat_period());
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
         let doubted = self.nodes.update_nodes(ids, move |node| {
             if !sessions.has_session(&node.id) && node.status.state == NodeState::Ready {
@@ -227,12 +227,12 @@ impl Shared {
     async fn run_stall_detector(&self) {
         loop {
             self.sessions.compensate_for_process_stall();
-            self.surroundings.clock.sleep(TICK_INTERVAL).await;
+            self.env.clock.sleep(TICK_INTERVAL).await;
         }
     }
 
     async fn watch_heartbeats(&self) {
-        let clock = self.surroundings.clock.as_ref();
+        let clock = self.env.clock.as_ref();
         loop {
             let next = crate::liveness::step("its check of the heartbeats", self.expire_silent_nodes()).await;
             clock
@@ -250,21 +250,21 @@ impl Shared {
         if !expired.doubted.is_empty() {
             self.mark_nodes_unknown(&expired.doubted).await;
         }
-        if !expired.given_up.is_empty() {
-            self.mark_nodes_down(&expired.given_up).await;
+        if !expired.declared_down.is_empty() {
+            self.mark_nodes_down(&expired.declared_down).await;
         }
         self.node_reports.retain(|node| self.sessions.has_session(node));
         expired.next
     }
 
-    /// Marks nodes as of unknown state: they get no new tasks, and keep those that they have.
+    /// Sets nodes to the state Unknown, in which they keep their tasks but get no new ones.
     async fn mark_nodes_unknown(&self, silent: &[NodeId]) {
         tracing::warn!(
             silent = silent.len(),
             "more than half of the nodes missed their heartbeats; this manager's own network may be at fault, so \
              they will be marked down later and gradually"
         );
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
         let doubted = self.nodes.update_nodes(silent.to_vec(), move |node| {
             if sessions.is_node_suspected_down(&node.id) {
@@ -281,13 +281,13 @@ impl Shared {
 
     /// Marks nodes as down, except those that register meanwhile.
     async fn mark_nodes_down(&self, expired: &[NodeId]) {
-        if let Some(excuse) = self.excuse.get()
-            && excuse().await
+        if let Some(check) = self.unreachability_check.get()
+            && check().await
         {
             self.sessions.await_node_registration(expired.iter(), self.heartbeat_period());
             return;
         }
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         let sessions = self.sessions.clone();
         let changed = self.nodes.update_nodes(expired.to_vec(), move |node| {
             if !sessions.has_session(&node.id) {
@@ -327,19 +327,18 @@ impl Shared {
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_doubted = node.status.state != NodeState::Ready;
         let network_report = network_report.filter(fits_size_limit);
-        // Before every manager knows such reports, none is stored.
-        let news = network_report
+        // Network reports are stored only once every manager supports them.
+        let changed_report = network_report
             .filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_same_network_report(report));
-        if !is_doubted && news.is_none() && node.has_equivalent_status_message(&message) {
+        if !is_doubted && changed_report.is_none() && node.has_equivalent_status_message(&message) {
             return Ok(());
         }
-        let now_ns = self.surroundings.clock.now_ns();
+        let now_ns = self.env.clock.now_ns();
         let changed = self.nodes.update_nodes(vec![id.clone()], move |node| {
-            // A registration that found the node Ready wrote nothing, and so did not stop a new leader's doubt that
-            // was on its way.
+            // A registration that found the node Ready wrote nothing, so it did not cancel a new leader's pending change to Unknown.
             set_node_state(node, NodeState::Ready, &message, now_ns);
-            if news.is_some() {
-                node.network_report.clone_from(&news);
+            if changed_report.is_some() {
+                node.network_report.clone_from(&changed_report);
             }
         });
         match changed.await {
@@ -361,22 +360,22 @@ impl Shared {
         if !is_manager || !view.nodes().values().any(is_other_manager) {
             return;
         }
-        let noted = self
+        let recorded = self
             .nodes
             .update_nodes(vec![id.clone()], |node| AGENT_RESTART_MESSAGE.clone_into(&mut node.status.message));
-        if let Err(error) = noted.await {
+        if let Err(error) = recorded.await {
             tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "cannot record the agent restart; a new \
                          leader will not wait for the node");
         }
     }
 
     async fn commit_task_status_reports(&self) {
-        let (clock, mut pacing) = (&self.surroundings.clock, Debouncer::default());
+        let (clock, mut pacing) = (&self.env.clock, Debouncer::default());
         loop {
             self.reports.arrived.notified().await;
             let wait = pacing.delay_for_reports(&self.store.view(), clock.instant());
             clock.sleep(wait).await;
-            self.reports.commit_pending_reports(self.store.as_ref(), self.surroundings.clock.as_ref()).await;
+            self.reports.commit_pending_reports(self.store.as_ref(), self.env.clock.as_ref()).await;
         }
     }
 
@@ -407,16 +406,16 @@ impl Shared {
     /// The error for a node that reports on another node's task. Also logged, since the node may be compromised.
     fn reject_foreign_task(&self, node: &NodeId, task: &str) -> Status {
         let reason = format!("task {task} is not assigned to node {node}");
-        if let Some(unsaid) = self.complaints.should_log(None, node.as_str()) {
-            tracing::warn!(node.id = %node, reason, unsaid, "rejected a status report for another node's task");
+        if let Some(suppressed) = self.log_throttle.should_log(None, node.as_str()) {
+            tracing::warn!(node.id = %node, reason, unsaid = suppressed, "rejected a status report for another node's task");
         }
         Status::permission_denied(reason)
     }
 }
 
 /// Whether a node's message is small enough for every manager to store, and to write with each change of the node.
-fn fits_size_limit(told: &impl Message) -> bool {
-    told.encoded_len() as u64 <= SPEC_BYTES_MAX
+fn fits_size_limit(message: &impl Message) -> bool {
+    message.encoded_len() as u64 <= SPEC_BYTES_MAX
 }
 
 /// An oversized report is stripped, but its state counts: if rejected, it would be resent and block the node's other
@@ -437,8 +436,8 @@ fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 /// The node's own connection; an unknown one if a manager relays the call.
 fn direct_connection_liveness<T>(request: &Request<T>, caller: &Caller) -> ConnectionLiveness {
     let peer = request.extensions().get::<Peer>();
-    let own = peer.filter(|peer| peer.caller.as_ref().is_some_and(|it| it.node_id == caller.node_id));
-    own.map(|peer| peer.line.clone()).unwrap_or_default()
+    let direct_peer = peer.filter(|peer| peer.caller.as_ref().is_some_and(|it| it.node_id == caller.node_id));
+    direct_peer.map(|peer| peer.line.clone()).unwrap_or_default()
 }
 
 /// The kernel allows any bytes in a host name, and Docker's clients print it as it is. Refusing the node would stop its tasks.
@@ -460,8 +459,9 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let line = direct_connection_liveness(&request, &caller);
         let mut request = request.into_inner();
         if !fits_size_limit(&request) {
-            let words = format!("a node's description may have {SPEC_BYTES_MAX} bytes at most: give it fewer labels");
-            return Err(Status::invalid_argument(words));
+            let error_text =
+                format!("a node's description may have {SPEC_BYTES_MAX} bytes at most: give it fewer labels");
+            return Err(Status::invalid_argument(error_text));
         }
         if let Some(description) = &mut request.description {
             description.hostname = printable_hostname(&description.hostname);
@@ -496,7 +496,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             level,
             line,
         )?;
-        let now_ns = self.shared.surroundings.clock.now_ns();
+        let now_ns = self.shared.env.clock.now_ns();
         let addr = caller.addr;
         self.shared.sessions.set_source_address(&caller.node_id, addr.map(|addr| addr.ip().to_canonical()));
         let view = store.view();
@@ -516,11 +516,12 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
                 node.data_path_addr.clone_from(&request.data_path_addr);
             }
             // A machine that joins again keeps its labels.
-            let former = is_first
+            let previous_nodes = is_first
                 .then(|| view.previous_node_entries(&node.id, node.hostname(), &node.status.addr))
                 .into_iter()
                 .flatten();
-            let labels = former.max_by_key(|it| it.meta.created_at_ns).map(|it| it.spec.annotations.labels.clone());
+            let labels =
+                previous_nodes.max_by_key(|it| it.meta.created_at_ns).map(|it| it.spec.annotations.labels.clone());
             for (name, value) in labels.unwrap_or_default() {
                 node.spec.annotations.labels.entry(name).or_insert(value);
             }
@@ -534,8 +535,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let sending = async move {
             feeds::stream_session_messages(&shared, &caller.node_id, &session, version, sender).await;
             if !session.ended.is_cancelled() {
-                let patience = shared.timing.node_reconnect_timeout();
-                shared.sessions.mark_disconnected(&caller.node_id, &session.id, patience);
+                let timeout = shared.timing.node_reconnect_timeout();
+                shared.sessions.mark_disconnected(&caller.node_id, &session.id, timeout);
             }
         };
         self.shared.streams.spawn(sending.instrument(span));
@@ -551,14 +552,14 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             network_report,
             usage,
             busy_quarters,
-            disk_trouble,
+            disk_trouble: disk_error,
             restart_pending,
             health,
         } = request.into_inner();
         let session = self.shared.sessions.record_node_heartbeat(&caller.node_id, &session_id, returns, period)?;
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !returns {
-            // What had to be left out of its registration can be stored now.
+            // The fields that the older schema dropped from the node's registration can be stored now.
             return Err(Status::failed_precondition(
                 "all managers have been upgraded since this node registered: register again",
             ));
@@ -567,19 +568,19 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.usages.record(&view, &caller.node_id, usage);
         self.shared.loads.record(&view, &caller.node_id, busy_quarters);
         if !returns {
-            self.shared.node_reports.record(&caller.node_id, health, self.shared.surroundings.clock.now_ns());
+            self.shared.node_reports.record(&caller.node_id, health, self.shared.env.clock.now_ns());
         }
         let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
-        let message = match restart_pending && disk_trouble.is_empty() {
+        let message = match restart_pending && disk_error.is_empty() {
             true => Node::RESTART_PENDING.to_owned(),
-            false => Node::disk_error_message(&disk_trouble),
+            false => Node::disk_error_message(&disk_error),
         };
         self.shared.record_heartbeat(&caller.node_id, network_report, message).await?;
         if returns {
             self.shared.record_agent_restart(&caller.node_id).await;
         }
-        // Spread over time, or all nodes would call at once after a change of the leader.
-        let next = period.mul_f64(self.shared.surroundings.chance.within(0.9..1.1));
+        // Add jitter, or all nodes would send heartbeats at once after a leader change.
+        let next = period.mul_f64(self.shared.env.chance.within(0.9..1.1));
         Ok(Response::new(HeartbeatResponse { period_ns: nanoseconds(next), measured_tasks }))
     }
 
@@ -652,14 +653,14 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let caller = authenticated_caller(&request)?;
         let TellUsageRequest { session_id, usage } = request.into_inner();
         self.shared.sessions.get(&caller.node_id, &session_id)?;
-        self.shared.looks.store_node_report(&self.shared.store.view(), &caller.node_id, usage);
+        self.shared.usage_hub.store_node_report(&self.shared.store.view(), &caller.node_id, usage);
         Ok(Response::new(TellUsageResponse {}))
     }
 
     async fn sign_off(&self, request: Request<SignOffRequest>) -> Result<Response<SignOffResponse>, Status> {
         let caller = authenticated_caller(&request)?;
         self.shared.sessions.remove_node_session(&caller.node_id);
-        let now_ns = self.shared.surroundings.clock.now_ns();
+        let now_ns = self.shared.env.clock.now_ns();
         let changed = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
             set_node_state(node, NodeState::Down, Node::LEFT_MESSAGE, now_ns);
         });
@@ -676,7 +677,7 @@ mod tests {
     use crate::store::{MemoryStore, create};
 
     #[test]
-    fn on_slow_machines_heartbeats_have_more_time() {
+    fn heartbeat_period_scales_with_the_timing_factor() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let dispatcher = Dispatcher::new(store, Timing::scaled(4.0), AgentEnv::system(), stop);
         assert_eq!(dispatcher.shared.heartbeat_period(), HEARTBEAT_DEFAULT * 4);
@@ -695,21 +696,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_reports_for_another_is_refused_and_the_log_knows() {
+    async fn status_report_for_another_nodes_task_is_rejected_and_logged() {
         let (store, stop) = (Arc::new(MemoryStore::new()), CancellationToken::new());
         let task = Task { id: "t".into(), node_id: "other".into(), ..Task::default() };
         store.propose(vec![create(task)]).await.unwrap();
         let shared = Dispatcher::new(store, Timing::default(), AgentEnv::system(), stop).shared;
         let refused = shared.validate_task_status_reports(&"n".into(), [("t".into(), None)].into_iter()).unwrap_err();
         assert_eq!(refused.message(), "task t is not assigned to node n");
-        assert_eq!(shared.complaints.should_log(None, "n"), None, "it was told");
+        assert_eq!(shared.log_throttle.should_log(None, "n"), None, "it was told");
     }
 
     #[test]
-    fn of_a_report_that_is_too_large_the_state_is_kept() {
+    fn oversized_task_status_is_truncated_but_keeps_its_state() {
         let failed = |err: String| TaskStatus { state: crate::model::TaskState::Failed, err, ..TaskStatus::default() };
         assert_eq!(truncate_oversized_task_status(failed("why".into()).into()), failed("why".into()));
-        let kept = truncate_oversized_task_status(failed("x".repeat(1 << 20)).into());
-        assert_eq!(kept, failed("the status reported by its node exceeds 524288 bytes".into()));
+        let truncated = truncate_oversized_task_status(failed("x".repeat(1 << 20)).into());
+        assert_eq!(truncated, failed("the status reported by its node exceeds 524288 bytes".into()));
     }
 }

@@ -13,7 +13,7 @@ type Change = Box<dyn Fn(&mut Node) + Send + Sync>;
 struct Request {
     nodes: Vec<NodeId>,
     change: Change,
-    answer: oneshot::Sender<Result<(), ProposeError>>,
+    reply: oneshot::Sender<Result<(), ProposeError>>,
 }
 
 /// Node changes queued until earlier ones are committed.
@@ -48,8 +48,8 @@ impl NodeChanges {
         nodes: Vec<NodeId>,
         change: impl Fn(&mut Node) + Send + Sync + 'static,
     ) -> Result<(), ProposeError> {
-        let (answer, committed) = oneshot::channel();
-        self.lock().as_mut().ok_or_else(not_leader_error)?.push(Request { nodes, change: Box::new(change), answer });
+        let (reply, committed) = oneshot::channel();
+        self.lock().as_mut().ok_or_else(not_leader_error)?.push(Request { nodes, change: Box::new(change), reply });
         self.arrived.notify_one();
         committed.await.unwrap_or_else(|_| Err(not_leader_error()))
     }
@@ -63,10 +63,10 @@ impl NodeChanges {
                 continue;
             }
             let refused = commit_node_changes(store, &requests).await;
-            for Request { nodes, answer, .. } in requests {
+            for Request { nodes, reply, .. } in requests {
                 let error = nodes.iter().find_map(|id| refused.get(id)).cloned();
                 // A caller that no longer listens will retry.
-                let _ = answer.send(error.map_or(Ok(()), Err));
+                let _ = reply.send(error.map_or(Ok(()), Err));
             }
         }
     }
@@ -79,14 +79,14 @@ impl NodeChanges {
 
 /// Commits as many changes as possible; returns the errors of the rest, by node.
 async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMap<NodeId, ProposeError> {
-    let mut left: BTreeMap<&NodeId, Vec<&Change>> = BTreeMap::new();
+    let mut remaining: BTreeMap<&NodeId, Vec<&Change>> = BTreeMap::new();
     for request in requests {
-        request.nodes.iter().for_each(|id| left.entry(id).or_default().push(&request.change));
+        request.nodes.iter().for_each(|id| remaining.entry(id).or_default().push(&request.change));
     }
     let mut refused = BTreeMap::new();
     loop {
         let view = store.view();
-        let changed = left.iter().filter_map(|(id, changes)| {
+        let changed = remaining.iter().filter_map(|(id, changes)| {
             let old = view.nodes().get(*id)?;
             let mut node = Node::clone(old);
             changes.iter().for_each(|change| change(&mut node));
@@ -99,23 +99,23 @@ async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMa
         };
         let ids = ids.into_iter().take(part.units);
         match store.propose(part.actions).await {
-            Ok(_) => ids.for_each(|id| _ = left.remove(id)),
+            Ok(_) => ids.for_each(|id| _ = remaining.remove(id)),
             Err(ProposeError::Conflict(_)) => {}
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NotYet(_))) if part.units == 1 => {
                 for id in ids {
-                    left.remove(id);
+                    remaining.remove(id);
                     refused.insert(id.clone(), error.clone());
                 }
             }
             Err(error) => {
-                refused.extend(left.into_keys().map(|id| (id.clone(), error.clone())));
+                refused.extend(remaining.into_keys().map(|id| (id.clone(), error.clone())));
                 return refused;
             }
         }
     }
 }
 
-/// Sets a node's state, with the time (nanoseconds since the epoch) if it is a new one.
+/// Sets a node's state. If the state changes, also records the time, in nanoseconds since the epoch.
 pub(super) fn set_node_state(node: &mut Node, state: NodeState, message: &str, now_ns: i64) {
     if node.status.state != state {
         node.status.since_ns = now_ns;
@@ -132,7 +132,7 @@ mod tests {
     use crate::store::{MemoryStore, create};
 
     #[tokio::test]
-    async fn what_many_nodes_need_at_once_takes_few_entries() {
+    async fn concurrent_node_updates_are_batched_into_few_raft_entries() {
         let store = MemoryStore::new();
         let ids: Vec<NodeId> = (0..1000).map(|number| format!("node{number}").into()).collect();
         for part in ids.chunks(200) {

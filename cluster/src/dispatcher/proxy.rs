@@ -172,7 +172,7 @@ impl Proxies for Dispatcher {
             if join_all(proxies).await.contains(&true) {
                 return;
             }
-            shared.surroundings.clock.sleep(shared.timing.scaled_millis(PROXY_POLL_MS)).await;
+            shared.env.clock.sleep(shared.timing.scaled_millis(PROXY_POLL_MS)).await;
         }
     }
 }

@@ -30,7 +30,7 @@ const SMALL_FAILURE_MAX: usize = 4;
 const STALL_THRESHOLD: Duration = Duration::from_secs(4);
 /// After a gap this long between ticks, reconnecting nodes may have been unable to register.
 const LATE_TICK_THRESHOLD: Duration = Duration::from_millis(1250);
-/// Registrations of one node within [`RATE_WINDOW`].
+/// The maximum number of registrations by one node within [`RATE_WINDOW`].
 const REGISTRATIONS_MAX: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(8);
 
@@ -42,7 +42,7 @@ pub(super) struct Session {
     /// Ends its streams.
     pub ended: CancellationToken,
     /// Notifies the session's streams of updates for the node.
-    pub news: watch::Sender<()>,
+    pub updates: watch::Sender<()>,
     /// How much of what was sent the node has applied.
     pub progress: watch::Sender<ApplyProgress>,
     /// The state schema version that the node's registration could write.
@@ -98,7 +98,7 @@ struct Entry {
     /// Since when it has timed out without being marked down, because too many others are silent.
     doubted: Option<Instant>,
     /// When the node was declared down, while that still counts as recent.
-    given_up: Option<Instant>,
+    declared_down_at: Option<Instant>,
     /// Its agent announced a restart.
     returns: bool,
     registrations: VecDeque<Instant>,
@@ -109,7 +109,7 @@ struct Entry {
 impl Entry {
     /// Whether the node has a session, is expected, or was just declared down.
     fn is_tracked(&self) -> bool {
-        self.session.is_some() || self.sign.is_some() || self.given_up.is_some()
+        self.session.is_some() || self.sign.is_some() || self.declared_down_at.is_some()
     }
 
     /// Until when it is presumed alive; `None` if it is not, or no heartbeat is expected.
@@ -117,16 +117,19 @@ impl Entry {
         [self.sign.map(LastHeartbeat::expiry_time), self.lost].into_iter().flatten().min()
     }
 
-    /// `quiet` is the longest that a working connection stays idle.
-    fn has_missed_heartbeats(&self, now: Instant, quiet: Duration) -> bool {
-        let heard = || self.line.last_activity().filter(|_| self.session.is_some());
-        let is_quiet = || heard().is_some_and(|last| now.saturating_duration_since(last) > quiet);
-        self.lost.is_some() || self.given_up.is_some() || self.sign.is_some_and(|sign| sign.is_late(now)) || is_quiet()
+    /// `idle_timeout` is the longest that a working connection stays idle.
+    fn has_missed_heartbeats(&self, now: Instant, idle_timeout: Duration) -> bool {
+        let last_seen = || self.line.last_activity().filter(|_| self.session.is_some());
+        let is_idle = || last_seen().is_some_and(|last| now.saturating_duration_since(last) > idle_timeout);
+        self.lost.is_some()
+            || self.declared_down_at.is_some()
+            || self.sign.is_some_and(|sign| sign.is_late(now))
+            || is_idle()
     }
 
     fn record_heartbeat(&mut self, now: Instant, period: Duration) {
         self.sign = Some(LastHeartbeat { at: now, period, missed: MISSED_HEARTBEATS_MAX });
-        (self.lost, self.doubted, self.given_up) = (None, None, None);
+        (self.lost, self.doubted, self.declared_down_at) = (None, None, None);
     }
 
     fn restart_timeout(&mut self, now: Instant, period: Duration) {
@@ -135,7 +138,7 @@ impl Entry {
     }
 
     fn mark_down(&mut self, now: Instant) {
-        (self.sign, self.lost, self.doubted, self.given_up) = (None, None, None, Some(now));
+        (self.sign, self.lost, self.doubted, self.declared_down_at) = (None, None, None, Some(now));
         if let Some(session) = self.session.take() {
             session.ended.cancel();
         }
@@ -146,20 +149,20 @@ impl Entry {
 #[derive(Debug, Clone, Copy)]
 struct SilentNodeCounts {
     /// The total number of tracked nodes.
-    known: usize,
+    tracked: usize,
     silent: usize,
     /// The silent nodes that did not close their connection first.
     vanished: usize,
     /// There are enough other managers that, if this one were partitioned, they would elect another leader and it could
     /// commit nothing.
-    managers_answer: bool,
+    managers_respond: bool,
 }
 
 impl SilentNodeCounts {
     /// Whether the nodes have failed, as opposed to this manager's own network.
     fn indicates_node_failure(self) -> bool {
-        let half = (self.known / 2).max(1);
-        self.silent <= half || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half || self.managers_answer)
+        let half = (self.tracked / 2).max(1);
+        self.silent <= half || self.silent <= SMALL_FAILURE_MAX && (self.vanished <= half || self.managers_respond)
     }
 }
 
@@ -167,7 +170,7 @@ impl SilentNodeCounts {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ExpiredNodes {
     /// Nodes declared down, whose sessions are ended.
-    pub given_up: Vec<NodeId>,
+    pub declared_down: Vec<NodeId>,
     /// Not marked down, since so many are silent that this manager may be the one cut off. Each is listed once.
     pub doubted: Vec<NodeId>,
     /// The next heartbeat deadline.
@@ -177,7 +180,7 @@ pub(super) struct ExpiredNodes {
 /// All sessions.
 #[derive(Debug)]
 pub(super) struct Sessions {
-    surroundings: AgentEnv,
+    env: AgentEnv,
     timing: Timing,
     nodes: Mutex<BTreeMap<NodeId, Entry>>,
     turned: Mutex<Instant>,
@@ -189,13 +192,13 @@ fn invalid_session_error() -> Status {
 
 impl Sessions {
     /// Creates an empty session table.
-    pub(super) fn new(surroundings: AgentEnv, timing: Timing) -> Self {
-        let turned = Mutex::new(surroundings.clock.instant());
-        Self { surroundings, timing, nodes: Mutex::default(), turned }
+    pub(super) fn new(env: AgentEnv, timing: Timing) -> Self {
+        let turned = Mutex::new(env.clock.instant());
+        Self { env, timing, nodes: Mutex::default(), turned }
     }
 
     fn now(&self) -> Instant {
-        self.surroundings.clock.instant()
+        self.env.clock.instant()
     }
 
     /// The longest that a working connection stays idle: each end sends a keepalive after half this time.
@@ -237,9 +240,9 @@ impl Sessions {
                 old.ended.cancel();
             }
             let session = Session {
-                id: self.surroundings.chance.id(),
+                id: self.env.chance.id(),
                 ended: stop.child_token(),
-                news: watch::Sender::new(()),
+                updates: watch::Sender::new(()),
                 progress: watch::Sender::new(progress),
                 level,
             };
@@ -296,9 +299,9 @@ impl Sessions {
         })
     }
 
-    /// Records that the node's connection broke or was closed by it. The node must register again within `patience`.
-    pub(super) fn mark_disconnected(&self, node: &NodeId, session: &str, patience: Duration) {
-        let until = self.now() + patience;
+    /// Records that the node's connection broke or was closed by the node. It must register again within `timeout`.
+    pub(super) fn mark_disconnected(&self, node: &NodeId, session: &str, timeout: Duration) {
+        let until = self.now() + timeout;
         self.with_entries(|nodes| {
             if let Some(entry) = nodes.get_mut(node)
                 && entry.session.as_ref().is_some_and(|s| s.id == session)
@@ -350,28 +353,30 @@ impl Sessions {
     }
 
     /// Expires the nodes that have timed out, unless too many are silent at once. `period` is the current heartbeat
-    /// period; `managers_answer` means that the result can only be committed while other managers are reachable.
-    pub(super) fn expire_timed_out_nodes(&self, period: Duration, managers_answer: bool) -> ExpiredNodes {
+    /// period; `managers_respond` means that the result can only be committed while other managers are reachable.
+    pub(super) fn expire_timed_out_nodes(&self, period: Duration, managers_respond: bool) -> ExpiredNodes {
         self.compensate_for_process_stall();
-        let (now, quiet) = (self.now(), self.idle_timeout());
+        let (now, idle_limit) = (self.now(), self.idle_timeout());
         self.with_entries(|nodes| {
             for entry in nodes.values_mut() {
-                entry.given_up = entry.given_up.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
+                entry.declared_down_at =
+                    entry.declared_down_at.filter(|at| now.duration_since(*at) < period * MISSED_HEARTBEATS_MAX);
             }
-            let count = |is: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| is(entry)).count();
-            let known = count(&Entry::is_tracked);
-            let silent = count(&|entry| entry.has_missed_heartbeats(now, quiet));
-            let vanished = count(&|entry| entry.has_missed_heartbeats(now, quiet) && !entry.line.is_closed_by_peer());
-            let are_gone = SilentNodeCounts { known, silent, vanished, managers_answer }.indicates_node_failure();
+            let count = |predicate: &dyn Fn(&Entry) -> bool| nodes.values().filter(|entry| predicate(entry)).count();
+            let tracked = count(&Entry::is_tracked);
+            let silent = count(&|entry| entry.has_missed_heartbeats(now, idle_limit));
+            let vanished =
+                count(&|entry| entry.has_missed_heartbeats(now, idle_limit) && !entry.line.is_closed_by_peer());
+            let are_gone = SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure();
             // A few are waited for as long as Docker does: moving their tasks costs less than the requests that they lose.
             let are_few = silent <= SMALL_FAILURE_MAX;
-            let mut left = match count(&|entry| entry.given_up.is_some()) {
+            let mut budget = match count(&|entry| entry.declared_down_at.is_some()) {
                 _ if are_gone || are_few => usize::MAX,
                 0 => (nodes.len() / MASS_FAILURE_STEPS).max(1),
                 _ => 0,
             };
             if are_gone {
-                // A step is a share of those that were there when the silence began.
+                // Each step declares down a fraction of the nodes that were tracked when the silence began.
                 nodes.retain(|_, entry| entry.is_tracked());
             }
             let returned = nodes.values().filter_map(|entry| entry.registrations.back().copied()).max();
@@ -385,13 +390,13 @@ impl Sessions {
                 if at > now {
                     expired.next = [expired.next, Some(at)].into_iter().flatten().min();
                 } else if are_gone && entry.doubted.is_some_and(|since| returned > Some(since)) {
-                    // Others have come back: it is on its way as well, or gone after all.
+                    // Other nodes have reconnected, so this one may too: give it a new timeout.
                     entry.restart_timeout(now, period);
                     expired.next = [expired.next, entry.deadline()].into_iter().flatten().min();
-                } else if left > 0 && (are_gone || is_long_silent) {
-                    left -= 1;
+                } else if budget > 0 && (are_gone || is_long_silent) {
+                    budget -= 1;
                     entry.mark_down(now);
-                    expired.given_up.push(id.clone());
+                    expired.declared_down.push(id.clone());
                 } else if entry.doubted.is_none() {
                     entry.doubted = Some(now);
                     expired.doubted.push(id.clone());
@@ -402,9 +407,9 @@ impl Sessions {
     }
 
     /// Notifies the affected nodes' sessions of updates.
-    pub(super) fn notify_affected_sessions(&self, concerned: &AffectedNodes) {
-        let wake = |entry: &Entry| entry.session.iter().for_each(|session| session.news.send_replace(()));
-        self.with_entries(|nodes| match concerned {
+    pub(super) fn notify_affected_sessions(&self, affected: &AffectedNodes) {
+        let wake = |entry: &Entry| entry.session.iter().for_each(|session| session.updates.send_replace(()));
+        self.with_entries(|nodes| match affected {
             AffectedNodes::All => nodes.values().for_each(wake),
             AffectedNodes::Nodes(ids) => ids.iter().filter_map(|id| nodes.get(id)).for_each(wake),
         });
@@ -426,9 +431,9 @@ impl Sessions {
 
     /// Whether the node was heard from recently, or is within its grace period after a leader change.
     pub(super) fn is_node_alive(&self, node: &NodeId) -> bool {
-        let (now, quiet) = (self.now(), self.idle_timeout());
+        let (now, idle_limit) = (self.now(), self.idle_timeout());
         self.with_entries(|nodes| {
-            nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.has_missed_heartbeats(now, quiet))
+            nodes.get(node).is_some_and(|entry| entry.sign.is_some() && !entry.has_missed_heartbeats(now, idle_limit))
         })
     }
 
@@ -443,8 +448,8 @@ impl Sessions {
 
     /// Whether the node has an apparently live session from an address other than `from`.
     pub(super) fn has_session_elsewhere(&self, node: &NodeId, from: IpAddr) -> bool {
-        let stays = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
-        self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(stays))
+        let is_elsewhere = |entry: &Entry| entry.session.is_some() && !entry.returns && entry.from != Some(from);
+        self.is_node_alive(node) && self.with_entries(|nodes| nodes.get(node).is_some_and(is_elsewhere))
     }
 
     /// Whether the node is in session now.
@@ -461,7 +466,7 @@ mod tests {
     use crate::env::{ManualClock, SystemRng};
 
     const PERIOD: Duration = Duration::from_secs(5);
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
 
     struct Swarm {
         clock: ManualClock,
@@ -479,8 +484,8 @@ mod tests {
     impl Swarm {
         fn new(nodes: usize) -> Self {
             let clock = ManualClock::starting_at(0);
-            let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
-            let sessions = Sessions::new(surroundings, Timing::scaled(1.0));
+            let env = AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng));
+            let sessions = Sessions::new(env, Timing::scaled(1.0));
             let lines: Vec<ConnectionLiveness> = (0..nodes).map(|_| ConnectionLiveness::default()).collect();
             let nodes = lines.iter().enumerate().map(|(number, line)| {
                 let id = NodeId::from(format!("node{number}"));
@@ -492,42 +497,43 @@ mod tests {
 
         fn lose(&self, number: usize) {
             let (id, session) = &self.nodes[number];
-            self.sessions.mark_disconnected(id, &session.id, PATIENCE);
+            self.sessions.mark_disconnected(id, &session.id, TIMEOUT);
         }
 
-        /// So much time passes, in which the others send heartbeats; who is given up then, and who is doubted.
+        /// Advances the clock while all but the `silent` nodes send heartbeats. Returns how many are declared down, and how many are
+        /// suspected.
         fn after(&self, time: Duration, silent: &[usize]) -> (usize, usize) {
             let (end, mut count) = (self.sessions.now() + time, (0, 0));
             while self.sessions.now() < end {
-                self.clock.advance((end - self.sessions.now()).min(PATIENCE / 2));
+                self.clock.advance((end - self.sessions.now()).min(TIMEOUT / 2));
                 for (number, (id, session)) in self.nodes.iter().enumerate() {
                     if !silent.contains(&number) {
-                        // One that was given up would have to register.
+                        // This fails for a node that was declared down, which would have to register again.
                         let _ = self.sessions.record_node_heartbeat(id, &session.id, false, PERIOD);
                     }
                 }
                 let expired = self.sessions.expire_timed_out_nodes(PERIOD, false);
-                count = (count.0 + expired.given_up.len(), count.1 + expired.doubted.len());
+                count = (count.0 + expired.declared_down.len(), count.1 + expired.doubted.len());
             }
             count
         }
     }
 
     #[test]
-    fn who_does_not_register_again_is_given_up_long_before_its_heartbeats_are_missed() {
+    fn disconnected_node_is_declared_down_early_unless_it_reregisters() {
         let mut swarm = Swarm::new(5);
         swarm.lose(0);
         swarm.lose(1);
         let id = swarm.nodes[1].0.clone();
-        let again = register(&swarm.sessions, &id, &ConnectionLiveness::default());
-        swarm.nodes[1].1 = again;
-        assert_eq!(swarm.after(PATIENCE / 2, &[0]), (0, 0));
-        assert_eq!(swarm.after(PATIENCE / 2, &[0]), (1, 0));
+        let new_session = register(&swarm.sessions, &id, &ConnectionLiveness::default());
+        swarm.nodes[1].1 = new_session;
+        assert_eq!(swarm.after(TIMEOUT / 2, &[0]), (0, 0));
+        assert_eq!(swarm.after(TIMEOUT / 2, &[0]), (1, 0));
         assert!(!swarm.sessions.has_session(&swarm.nodes[0].0) && swarm.sessions.has_session(&id));
     }
 
     #[test]
-    fn who_says_that_it_returns_is_waited_for() {
+    fn node_announcing_restart_gets_full_heartbeat_timeout() {
         let swarm = Swarm::new(5);
         let (id, session) = &swarm.nodes[0];
         swarm.lose(0);
@@ -538,48 +544,49 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_stood_still_takes_nobody_for_dead() {
+    fn leader_process_stall_declares_no_node_down() {
         let swarm = Swarm::new(5);
         swarm.clock.advance(PERIOD * MISSED_HEARTBEATS_MAX * 2);
-        assert!(swarm.sessions.expire_timed_out_nodes(PERIOD, false).given_up.is_empty());
+        assert!(swarm.sessions.expire_timed_out_nodes(PERIOD, false).declared_down.is_empty());
         assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[0]), (1, 0));
     }
 
     #[test]
-    fn who_returns_while_this_process_stands_still_is_let_in_afterwards() {
+    fn reconnect_timeout_is_extended_after_leader_process_stall() {
         let swarm = Swarm::new(5);
         swarm.lose(0);
-        swarm.clock.advance(PATIENCE * 2);
-        assert!(swarm.sessions.expire_timed_out_nodes(PERIOD, false).given_up.is_empty());
-        assert_eq!(swarm.after(PATIENCE * 2, &[0]), (1, 0));
+        swarm.clock.advance(TIMEOUT * 2);
+        assert!(swarm.sessions.expire_timed_out_nodes(PERIOD, false).declared_down.is_empty());
+        assert_eq!(swarm.after(TIMEOUT * 2, &[0]), (1, 0));
     }
 
-    /// A manager with its own worker, and others: one may be gone at once in the smallest swarms, where nobody can tell.
+    /// The nodes include the manager's own. Even in the smallest swarms, where the cause is ambiguous, one node may be declared down at
+    /// once.
     #[test]
-    fn half_of_the_nodes_may_die_at_once() {
+    fn half_of_nodes_can_be_declared_down_at_once() {
         for (nodes, dead) in [(2, 1), (3, 1), (4, 2), (30, 15)] {
             let (swarm, silent) = (Swarm::new(nodes), (1..=dead).collect::<Vec<_>>());
             silent.iter().for_each(|number| swarm.lose(*number));
-            assert_eq!(swarm.after(PATIENCE, &silent), (dead, 0), "{dead} of {nodes}");
+            assert_eq!(swarm.after(TIMEOUT, &silent), (dead, 0), "{dead} of {nodes}");
         }
     }
 
     #[test]
-    fn a_few_that_are_surely_gone_may_be_more_than_half() {
-        let is_theirs = |known, silent, vanished, managers_answer| {
-            SilentNodeCounts { known, silent, vanished, managers_answer }.indicates_node_failure()
+    fn silent_majority_counts_as_node_failure_only_if_few_and_confirmed() {
+        let is_node_failure = |tracked, silent, vanished, managers_respond| {
+            SilentNodeCounts { tracked, silent, vanished, managers_respond }.indicates_node_failure()
         };
-        // The only manager and two workers, whose agents have ended, or which say nothing any more.
-        assert!(is_theirs(3, 2, 0, false) && is_theirs(3, 2, 1, false) && !is_theirs(3, 2, 2, false));
+        // One manager and two workers, whose agents have exited or gone silent.
+        assert!(is_node_failure(3, 2, 0, false) && is_node_failure(3, 2, 1, false) && !is_node_failure(3, 2, 2, false));
         // Three managers, and four workers.
-        assert!(is_theirs(7, 4, 4, true) && !is_theirs(7, 4, 4, false));
-        // Where there are many, something else is wrong: what has cut them off, or ends their agents.
-        assert!(!is_theirs(30, 16, 0, true) && is_theirs(30, 15, 15, false));
+        assert!(is_node_failure(7, 4, 4, true) && !is_node_failure(7, 4, 4, false));
+        // Many silent nodes indicate a common cause, which partitions them or kills their agents.
+        assert!(!is_node_failure(30, 16, 0, true) && is_node_failure(30, 15, 15, false));
     }
 
     #[test]
-    fn both_workers_of_a_manager_may_hang_up_at_once() {
-        for (hung_up, given_up, doubted) in [(true, 2, 0), (false, 0, 2)] {
+    fn both_workers_are_declared_down_only_if_they_closed_connections() {
+        for (hung_up, declared_down, suspected) in [(true, 2, 0), (false, 0, 2)] {
             let swarm = Swarm::new(3);
             for number in 1..3 {
                 if hung_up {
@@ -587,14 +594,14 @@ mod tests {
                 }
                 swarm.lose(number);
             }
-            assert_eq!(swarm.after(PATIENCE, &[1, 2]), (given_up, doubted));
+            assert_eq!(swarm.after(TIMEOUT, &[1, 2]), (declared_down, suspected));
         }
     }
 
-    /// Two connections over one broken cable are not missed at the same moment.
+    /// Two connections over one broken link do not time out at the same moment.
     #[test]
-    fn who_is_lost_first_is_not_given_up_while_nothing_comes_from_the_others() {
-        for (is_quiet, given_up, doubted) in [(true, 0, 1), (false, 1, 0)] {
+    fn first_disconnected_node_is_only_suspected_while_others_are_idle() {
+        for (is_quiet, declared_down, suspected) in [(true, 0, 1), (false, 1, 0)] {
             let swarm = Swarm::new(3);
             swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
             swarm.clock.advance(PERIOD / 2);
@@ -604,33 +611,33 @@ mod tests {
                 swarm.lines[2].record_activity(swarm.sessions.now());
             }
             swarm.lines[0].record_activity(swarm.sessions.now());
-            assert_eq!(swarm.after(PATIENCE, &[1, 2]), (given_up, doubted));
+            assert_eq!(swarm.after(TIMEOUT, &[1, 2]), (declared_down, suspected));
         }
     }
 
     #[test]
-    fn who_was_given_up_long_ago_is_not_among_the_silent() {
+    fn node_declared_down_long_ago_does_not_count_as_silent() {
         let swarm = Swarm::new(3);
         swarm.lines.iter().for_each(|line| line.record_activity(swarm.sessions.now()));
         swarm.lose(1);
-        assert_eq!(swarm.after(PATIENCE, &[1]), (1, 0));
+        assert_eq!(swarm.after(TIMEOUT, &[1]), (1, 0));
         for _ in 0..MISSED_HEARTBEATS_MAX * 5 {
             for number in [0, 2] {
                 swarm.lines[number].record_activity(swarm.sessions.now());
             }
-            assert_eq!(swarm.after(PATIENCE, &[1]), (0, 0));
+            assert_eq!(swarm.after(TIMEOUT, &[1]), (0, 0));
         }
         swarm.lose(2);
         swarm.lines[0].record_activity(swarm.sessions.now());
-        assert_eq!(swarm.after(PATIENCE, &[1, 2]), (1, 0));
+        assert_eq!(swarm.after(TIMEOUT, &[1, 2]), (1, 0));
     }
 
     #[test]
-    fn who_is_the_last_to_come_back_has_time_for_it() {
+    fn suspected_node_gets_new_timeout_when_another_reconnects() {
         let mut swarm = Swarm::new(3);
         swarm.lose(1);
         swarm.lose(2);
-        assert_eq!(swarm.after(PATIENCE * 2, &[1, 2]), (0, 2));
+        assert_eq!(swarm.after(TIMEOUT * 2, &[1, 2]), (0, 2));
         let id = swarm.nodes[1].0.clone();
         swarm.nodes[1].1 = register(&swarm.sessions, &id, &ConnectionLiveness::default());
         assert_eq!(swarm.after(PERIOD * (MISSED_HEARTBEATS_MAX - 1), &[2]), (0, 0));
@@ -638,22 +645,22 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_that_hears_of_hardly_anybody_gives_up_nobody_for_some_time_and_then_few() {
+    fn mass_heartbeat_loss_declares_nodes_down_late_and_in_steps() {
         for is_connected in [false, true] {
             let (swarm, silent) = (Swarm::new(30), (1..30).collect::<Vec<_>>());
             if !is_connected {
                 silent.iter().for_each(|number| swarm.lose(*number));
             }
             let long = PERIOD * MISSED_BY_NEW_LEADER;
-            assert_eq!(swarm.after(long - PATIENCE, &silent), (0, 29), "its network has time to come back");
-            assert_eq!(swarm.after(PATIENCE, &silent), (3, 0));
+            assert_eq!(swarm.after(long - TIMEOUT, &silent), (0, 29), "its network has time to come back");
+            assert_eq!(swarm.after(TIMEOUT, &silent), (3, 0));
             assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &silent), (3, 0), "in steps");
             assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[]), (0, 0), "its network is back");
         }
     }
 
     #[test]
-    fn what_has_really_died_is_given_up_in_the_end() {
+    fn all_dead_nodes_are_eventually_declared_down() {
         for (nodes, dead) in [(3, 2), (30, 20), (30, 29)] {
             let (swarm, silent) = (Swarm::new(nodes), (1..=dead).collect::<Vec<_>>());
             silent.iter().for_each(|number| swarm.lose(*number));
@@ -662,7 +669,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_died_long_ago_makes_no_step_larger() {
+    fn long_dead_nodes_do_not_increase_mass_failure_step_size() {
         let swarm = Swarm::new(40);
         let first = |count| (1..=count).collect::<Vec<_>>();
         for dead in [10, 20, 30] {

@@ -10,7 +10,7 @@ use crate::env::Clock;
 use crate::model::{Task, TaskCause, TaskId, TaskReason, TaskReport};
 use crate::store::{ProposeError, Store, View, batch_into_transactions, update};
 
-/// Most reports in one transaction.
+/// The maximum number of reports in one transaction.
 const BATCH: usize = 200;
 /// A volume is a directory, whose name cannot be longer.
 const VOLUME_NAME_BYTES_MAX: usize = 255;
@@ -26,7 +26,7 @@ pub(crate) struct TaskStatusQueue {
 #[derive(Debug, Default)]
 struct Waiting {
     newest: BTreeMap<TaskId, TaskReport>,
-    answers: Vec<oneshot::Sender<Result<(), Status>>>,
+    waiters: Vec<oneshot::Sender<Result<(), Status>>>,
 }
 
 /// The task with its node's report applied, or `None` if that changes nothing.
@@ -61,7 +61,7 @@ impl TaskStatusQueue {
                 *newest = report;
             }
         }
-        waiting.answers.push(sender);
+        waiting.waiters.push(sender);
         drop(waiting);
         self.arrived.notify_one();
         receiver
@@ -69,12 +69,12 @@ impl TaskStatusQueue {
 
     /// Commits all pending reports and responds to their senders.
     pub(crate) async fn commit_pending_reports(&self, store: &dyn Store, clock: &dyn Clock) {
-        let Waiting { newest, answers } =
+        let Waiting { newest, waiters } =
             std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         let outcome = commit_task_statuses(store, clock, newest).await;
-        for answer in answers {
+        for waiter in waiters {
             // A node that no longer listens will report again.
-            let _ = answer.send(outcome.clone());
+            let _ = waiter.send(outcome.clone());
         }
     }
 }
@@ -86,27 +86,27 @@ async fn commit_task_statuses(
 ) -> Result<(), Status> {
     let newest: Vec<(TaskId, TaskReport)> = newest.into_iter().collect();
     for chunk in newest.chunks(BATCH) {
-        let mut settled = BTreeSet::new();
-        let changes = |view: &View, settled: &BTreeSet<TaskId>| {
+        let mut done = BTreeSet::new();
+        let changes = |view: &View, done: &BTreeSet<TaskId>| {
             let changed =
                 |(id, status): &(TaskId, TaskReport)| apply_report(view.tasks().get(id)?, status, clock.now_ns());
-            let wanted = chunk.iter().filter(|(id, _)| !settled.contains(id));
-            wanted.filter_map(changed).collect::<Vec<_>>()
+            let pending = chunk.iter().filter(|(id, _)| !done.contains(id));
+            pending.filter_map(changed).collect::<Vec<_>>()
         };
         loop {
-            let tasks = changes(&store.view(), &settled);
+            let tasks = changes(&store.view(), &done);
             let ids: Vec<TaskId> = tasks.iter().map(|task| task.id.clone()).collect();
             let Some(first) = ids.first().cloned() else { break };
             let units = tasks.into_iter().map(|task| vec![update(task)]);
-            // What does not fit is news again the next time.
+            // Reports that do not fit are picked up by the next iteration.
             let Some(part) = batch_into_transactions(units, BATCH).into_iter().next() else { break };
             match store.propose(part.actions).await {
-                // What is not written for the sake of an older manager would be news for ever.
-                Ok(_) => settled.extend(ids.into_iter().take(part.units)),
+                // Mark them done: a field that is dropped for an older manager would otherwise look changed forever.
+                Ok(_) => done.extend(ids.into_iter().take(part.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if part.units == 1 => {
                     tracing::error!(task.id = %first, error = crate::error::format_error_chain(&error), "dropped a task status report that is too large to commit");
-                    settled.insert(first);
+                    done.insert(first);
                 }
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_report_is_done_with_though_a_manager_does_not_know_all_of_it() {
+    async fn task_status_commit_finishes_when_schema_level_drops_fields() {
         let store = MemoryStore::new();
         let cluster = Cluster { id: "c".into(), level: 0, ..Cluster::default() };
         store.propose(vec![create(cluster), create(task(TaskState::Starting))]).await.unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_reports_are_committed_in_parts() {
+    async fn large_task_status_reports_are_split_across_transactions() {
         let store = MemoryStore::new();
         for index in 0..8 {
             let task = Task { id: format!("t{index}").into(), ..task(TaskState::Running) };

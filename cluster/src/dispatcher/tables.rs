@@ -52,8 +52,8 @@ struct DeltaCache(Mutex<BTreeMap<Option<u64>, Weak<Vec<u8>>>>);
 impl DeltaCache {
     fn get_or_encode_delta(&self, version: Option<u64>, find: impl FnOnce() -> Vec<Change>) -> EncodedChanges {
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = lock().get(&version).and_then(Weak::upgrade) {
-            return known;
+        if let Some(cached) = lock().get(&version).and_then(Weak::upgrade) {
+            return cached;
         }
         let changes = find().into_iter().map(Into::into).collect();
         let found = Arc::new(AssignmentsMessage { changes, ..AssignmentsMessage::default() }.encode_to_vec());
@@ -77,7 +77,7 @@ impl Table {
     fn set_or_remove_entry(&mut self, key: &Key, entry: Option<&Assignment>) -> bool {
         match (self.entries.get(key), entry) {
             (None, None) => false,
-            (Some(known), Some(entry)) if known.has_same_content(entry) => false,
+            (Some(existing), Some(entry)) if existing.has_same_content(entry) => false,
             (_, Some(entry)) => {
                 self.entries.insert(key.clone(), entry.clone());
                 true
@@ -100,28 +100,28 @@ impl Table {
         true
     }
 
-    /// The changes for a node that has `known`, an earlier state or nothing; `None` if nothing differs.
-    pub(crate) fn changes_since(&self, known: Option<&Self>) -> Option<EncodedChanges> {
-        let news = match known {
-            Some(known) if known.version == self.version => return None,
-            Some(known) => self.steps.get_or_encode_delta(Some(known.version), || self.diff_entries(known)),
+    /// The changes for a node that has `previous`, an earlier state or nothing; `None` if nothing differs.
+    pub(crate) fn changes_since(&self, previous: Option<&Self>) -> Option<EncodedChanges> {
+        let changes = match previous {
+            Some(previous) if previous.version == self.version => return None,
+            Some(previous) => self.steps.get_or_encode_delta(Some(previous.version), || self.diff_entries(previous)),
             None => self.steps.get_or_encode_delta(None, || self.entries.values().cloned().map(Change::Put).collect()),
         };
-        (!news.is_empty()).then_some(news)
+        (!changes.is_empty()).then_some(changes)
     }
 
-    fn diff_entries(&self, known: &Self) -> Vec<Change> {
-        let keys: BTreeSet<&Key> = match self.recent.keys_changed_since(known.version) {
+    fn diff_entries(&self, previous: &Self) -> Vec<Change> {
+        let keys: BTreeSet<&Key> = match self.recent.keys_changed_since(previous.version) {
             Some(keys) => keys.collect(),
-            None => known.entries.keys().chain(self.entries.keys()).collect(),
+            None => previous.entries.keys().chain(self.entries.keys()).collect(),
         };
-        let news = keys.into_iter().filter_map(|key| match (known.entries.get(key), self.entries.get(key)) {
-            (Some(known), Some(entry)) if known.has_same_content(entry) => None,
+        let changes = keys.into_iter().filter_map(|key| match (previous.entries.get(key), self.entries.get(key)) {
+            (Some(previous), Some(entry)) if previous.has_same_content(entry) => None,
             (_, Some(entry)) => Some(Change::Put(entry.clone())),
             (Some(_), None) => Some(Change::Remove(key.clone())),
             (None, None) => None,
         });
-        news.collect()
+        changes.collect()
     }
 
     /// The changes that remove the whole table from a node.
@@ -133,7 +133,7 @@ impl Table {
 /// The swarm settings sent to every node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClusterSettings {
-    /// Where the managers are.
+    /// The managers' addresses.
     pub(crate) managers: Vec<ManagerPeer>,
     /// The roots to trust.
     pub(crate) root_ca_pem: Vec<u8>,
@@ -147,7 +147,7 @@ pub(crate) struct ClusterSettings {
     pub(crate) underlay_mtu: u32,
     /// No node is behind NAT: each has the address that the others know it by.
     pub(crate) untranslated: bool,
-    /// There is one node.
+    /// Whether the swarm has a single node.
     pub(crate) is_alone: bool,
     /// The keys of encrypted overlays, for the nodes that are on one.
     pub(crate) network_keys: Vec<NetworkKey>,
@@ -160,7 +160,7 @@ impl ClusterSettings {
             Some(ManagerPeer { node_id: node.id.to_string(), addr })
         });
         let descriptions = view.nodes().values().filter_map(|node| node.description.as_ref());
-        let underlay_mtu = descriptions.map(|known| known.underlay_mtu).filter(|mtu| *mtu > 0).min();
+        let underlay_mtu = descriptions.map(|description| description.underlay_mtu).filter(|mtu| *mtu > 0).min();
         let cluster = view.cluster();
         let root = cluster.and_then(|cluster| cluster.root_ca.as_ref());
         Self {
@@ -190,7 +190,7 @@ pub(crate) struct Tables {
     /// The version in which each node's own assignments last changed.
     own: OrdMap<NodeId, u64>,
     /// Nodes missing from `own` last changed in this version or earlier.
-    begun: u64,
+    base_version: u64,
 }
 
 impl Tables {
@@ -221,7 +221,7 @@ impl Tables {
 
     /// The version in which this node's own assignments last changed, or a later one.
     pub(crate) fn node_assignments_version(&self, node_id: &str) -> u64 {
-        self.own.get(node_id).copied().unwrap_or(self.begun)
+        self.own.get(node_id).copied().unwrap_or(self.base_version)
     }
 
     /// The assignments specific to this node: its tasks, their secrets and configs, and the networks on which it has an
@@ -229,10 +229,10 @@ impl Tables {
     pub(crate) fn node_specific_assignments(&self, node_id: &str) -> Assignments {
         let view = &self.view;
         let tasks = || view.tasks_of_node(node_id).filter(|task| task.state() >= TaskState::Assigned);
-        let own = tasks()
+        let node_assignments = tasks()
             .map(|task| Assignment::Task(task.clone()))
             .chain(tasks().flat_map(|task| secret_assignments_for_task(view, task)));
-        let mut all: Assignments = own.map(|assignment| (assignment.key(), assignment)).collect();
+        let mut all: Assignments = node_assignments.map(|assignment| (assignment.key(), assignment)).collect();
         for attachment in view.nodes().get(node_id).into_iter().flat_map(|node| &node.attachments) {
             if let Some(network) = view.networks().get(&attachment.network_id) {
                 let assigned = to_assigned_network(network, strip_prefix_len(&attachment.address));
@@ -255,9 +255,9 @@ impl Tables {
         }
         let mut different = BTreeSet::new();
         for (network, keys) in by_network {
-            let known = self.by_network.get(network).cloned();
-            let is_new = known.is_none();
-            let mut table = known.unwrap_or_else(|| Table::new(version));
+            let existing = self.by_network.get(network).cloned();
+            let is_new = existing.is_none();
+            let mut table = existing.unwrap_or_else(|| Table::new(version));
             let set: Vec<Key> =
                 keys.into_iter().filter(|key| table.set_or_remove_entry(key, new.get(key))).cloned().collect();
             if set.is_empty() {
@@ -270,8 +270,8 @@ impl Tables {
             }
             (table.version, table.steps) = (version, Arc::default());
             if !is_new {
-                let most = table.entries.len().max(RECENT_MIN);
-                table.recent.record_changed_keys(version, set, most);
+                let limit = table.entries.len().max(RECENT_MIN);
+                table.recent.record_changed_keys(version, set, limit);
             }
             self.by_network.insert(network.clone(), table);
         }
@@ -302,7 +302,7 @@ impl Directory {
     pub(crate) fn new(view: Arc<View>) -> Self {
         let mut directory = Self::default();
         let everything = ChangedObjects::all(&view);
-        directory.tables.begun = view.version();
+        directory.tables.base_version = view.version();
         directory.apply_changes(view, everything);
         directory
     }
@@ -314,11 +314,11 @@ impl Directory {
 
     /// Advances to `view` and returns the affected nodes. A view that is not newer changes nothing.
     pub(crate) fn advance_to_view(&mut self, view: Arc<View>) -> AffectedNodes {
-        let known = self.tables.view.version();
-        if view.version() <= known {
+        let current_version = self.tables.view.version();
+        if view.version() <= current_version {
             return AffectedNodes::Nodes(BTreeSet::new());
         }
-        match view.objects_changed_since(known) {
+        match view.objects_changed_since(current_version) {
             Some(changed) => self.apply_changes(view, changed),
             None => {
                 *self = Self::new(view);
@@ -335,7 +335,7 @@ impl Directory {
             nodes
                 .extend(tasks_to_resend(before.tasks().get(id), view.tasks().get(id)).map(|task| task.node_id.clone()));
         }
-        for task in changed.blobs.iter().filter_map(|blob| self.users.get(blob)).flatten() {
+        for task in changed.blobs.iter().filter_map(|secret| self.users.get(secret)).flatten() {
             nodes.extend(view.tasks().get(task).map(|task| task.node_id.clone()));
         }
         let is_manager = |view: &View, id: &NodeId| view.nodes().get(id).and_then(|node| node.manager_status.clone());
@@ -344,18 +344,18 @@ impl Directory {
             let carriers = networks.iter().flat_map(|network| view.nodes_of_network(network));
             carriers.map(|node| node.id.clone()).collect::<Vec<_>>()
         };
-        let ways = |view: &View, id: &NodeId| {
+        let path_settings = |view: &View, id: &NodeId| {
             let node = view.nodes().get(id)?;
-            Some((requires_source_nat(node), node.description.as_ref().map(|known| known.underlay_mtu)))
+            Some((requires_source_nat(node), node.description.as_ref().map(|description| description.underlay_mtu)))
         };
-        let other_ways = changed.nodes.iter().any(|id| ways(&before, id) != ways(&view, id));
+        let paths_changed = changed.nodes.iter().any(|id| path_settings(&before, id) != path_settings(&view, id));
         nodes.extend(carriers(&changed.networks));
         self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
         include_objects_of_moved_nodes(&before, &view, &mut changed);
         include_tasks_of_rerouted_services(&before, &view, &mut changed);
         nodes.extend(self.update_proxy_table(&changed));
         nodes.extend(carriers(&self.tables.update_tables(&before, &changed)));
-        if changed.cluster || other_managers || other_ways {
+        if changed.cluster || other_managers || paths_changed {
             let common = ClusterSettings::new(&view);
             if *self.tables.common != common {
                 self.tables.common = Arc::new(common);
@@ -393,11 +393,11 @@ impl Directory {
     }
 
     fn index_tasks_by_secret(&mut self, before: &View, changed: &ChangedObjects) {
-        let blobs =
+        let secret_ids =
             |task: &Arc<Task>| secret_and_config_references(task).map(|(id, _)| BlobId::from(id)).collect::<Vec<_>>();
         for id in &changed.tasks {
-            let old = before.tasks().get(id).map(blobs).unwrap_or_default();
-            let new = self.tables.view.tasks().get(id).map(blobs).unwrap_or_default();
+            let old = before.tasks().get(id).map(secret_ids).unwrap_or_default();
+            let new = self.tables.view.tasks().get(id).map(secret_ids).unwrap_or_default();
             update_reverse_index(&mut self.users, id, old, new);
         }
     }
@@ -469,13 +469,13 @@ fn tasks_to_resend<'a>(
     before: Option<&'a Arc<Task>>,
     after: Option<&'a Arc<Task>>,
 ) -> impl Iterator<Item = &'a Arc<Task>> {
-    let same = before.zip(after).is_some_and(|(before, after)| {
+    let is_unchanged = before.zip(after).is_some_and(|(before, after)| {
         let is_assigned = |task: &Task| task.state() >= TaskState::Assigned;
         is_assigned(before) == is_assigned(after)
             && needed_secret_references(before).eq(needed_secret_references(after))
             && before.assignment_fields() == after.assignment_fields()
     });
-    let placed = move |task: &&Arc<Task>| !same && !task.node_id.is_empty();
+    let placed = move |task: &&Arc<Task>| !is_unchanged && !task.node_id.is_empty();
     before.into_iter().chain(after).filter(placed)
 }
 

@@ -18,14 +18,14 @@ fn commit(view: &mut Arc<View>, actions: Vec<StoreAction>) {
     *view = Arc::new(next);
 }
 
-/// What a node knows that hears everything from the beginning.
+/// The assignments of a node after a full sync.
 fn all_of(view: &Arc<View>, node: &str) -> Assignments {
     let mut agent = Agent::default();
-    agent.hear(&Directory::new(view.clone()).tables(), node);
-    agent.known
+    agent.receive_updates(&Directory::new(view.clone()).tables(), node);
+    agent.assignments
 }
 
-/// What a node of any release reads: the bytes are those of a message that was encoded in one piece.
+/// Decodes the message as a node of any release would: the bytes equal those of a message encoded in one piece.
 fn received(sent: &SplicedAssignments) -> Batch {
     let bytes = sent.encode_to_vec();
     let message = AssignmentsMessage::decode(bytes.as_slice()).unwrap();
@@ -33,37 +33,38 @@ fn received(sent: &SplicedAssignments) -> Batch {
     message.into()
 }
 
-/// A node in session: what was sent to it, and what it made of that.
+/// A node with a session: the updates sent to it, and its resulting assignments.
 #[derive(Default)]
 struct Agent {
     sent: SentAssignments,
-    known: Assignments,
+    assignments: Assignments,
 }
 
 impl Agent {
-    /// Takes what there is for it; the number of changes in each message.
-    fn hear(&mut self, tables: &Tables, node: &str) -> Vec<usize> {
+    /// Applies all pending updates. Returns the number of changes in each message.
+    fn receive_updates(&mut self, tables: &Tables, node: &str) -> Vec<usize> {
         let mut messages = Vec::new();
-        while let Some(parcel) = self.sent.compute_next_update(tables, node) {
-            let is_of_networks = parcel.affects_networks();
-            let batch = received(&parcel.into());
+        while let Some(next_update) = self.sent.compute_next_update(tables, node) {
+            let is_of_networks = next_update.affects_networks();
+            let batch = received(&next_update.into());
             assert_eq!(is_of_networks, batch.complete || batch.changes.iter().any(Change::affects_networks));
             assert_eq!(batch.complete, messages.is_empty() && batch.applies_to == "0");
             messages.push(batch.changes.len());
             for change in batch.changes {
                 match change {
-                    Change::Put(assignment) => _ = self.known.insert(assignment.key(), assignment),
-                    Change::Remove(key) => assert!(self.known.remove(&key).is_some(), "{key:?} was never there"),
+                    Change::Put(assignment) => _ = self.assignments.insert(assignment.key(), assignment),
+                    Change::Remove(key) => assert!(self.assignments.remove(&key).is_some(), "{key:?} was never there"),
                 }
             }
         }
         messages
     }
 
-    fn knows(&self, wanted: &Assignments) -> bool {
-        let same =
-            |(key, known): (&Key, &Assignment)| wanted.get(key).is_some_and(|wanted| wanted.has_same_content(known));
-        self.known.len() == wanted.len() && self.known.iter().all(same)
+    fn knows(&self, expected: &Assignments) -> bool {
+        let matches = |(key, actual): (&Key, &Assignment)| {
+            expected.get(key).is_some_and(|expected| expected.has_same_content(actual))
+        };
+        self.assignments.len() == expected.len() && self.assignments.iter().all(matches)
     }
 }
 
@@ -100,7 +101,7 @@ fn view(states: &[(&str, TaskState, TaskState)]) -> Arc<View> {
 }
 
 #[test]
-fn an_endpoint_serves_while_it_runs_and_drains_while_it_is_stopped() {
+fn endpoint_serves_while_task_runs_and_drains_while_it_stops() {
     let running = TaskState::Running;
     let view = view(&[
         ("a", running, running),
@@ -122,19 +123,19 @@ fn an_endpoint_serves_while_it_runs_and_drains_while_it_is_stopped() {
     assert_eq!(flags("10.0.1.4"), None, "no address for VXLAN");
     assert_eq!(all.keys().filter(|k| matches!(k, Key::Task(_))).count(), 4);
     let mut view = view;
-    let mut sick = Task::clone(&view.tasks()["a"]);
-    sick.status.draining = true;
-    commit(&mut view, vec![update(sick)]);
+    let mut draining_task = Task::clone(&view.tasks()["a"]);
+    draining_task.status.draining = true;
+    commit(&mut view, vec![update(draining_task)]);
     let all = all_of(&view, "n1");
     let address = Key::Endpoint("net".into(), "10.0.1.10".into());
     assert!(matches!(&all[&address], Assignment::Endpoint(e) if e.draining && !e.serving), "about to be stopped");
-    let elsewhere = all_of(&view, "nobody");
-    assert!(elsewhere.is_empty());
+    let other_node = all_of(&view, "nobody");
+    assert!(other_node.is_empty());
 }
 
 #[test]
-fn a_node_has_what_its_tasks_may_still_need() {
-    let blob = |id: &str| {
+fn node_is_assigned_only_secrets_its_tasks_may_need() {
+    let secret = |id: &str| {
         create(Blob {
             id: id.into(),
             versions: vec![BlobVersion { number: 1, ..Default::default() }],
@@ -150,11 +151,11 @@ fn a_node_has_what_its_tasks_may_still_need() {
     };
     let (running, stopped) = (TaskState::Running, TaskState::Shutdown);
     let actions = vec![
-        blob("a"),
-        blob("b"),
-        blob("c"),
-        blob("d"),
-        blob("nobody's"),
+        secret("a"),
+        secret("b"),
+        secret("c"),
+        secret("d"),
+        secret("nobody's"),
         task("a", TaskState::Assigned, running),
         task("b", running, running),
         task("c", running, stopped),
@@ -163,17 +164,17 @@ fn a_node_has_what_its_tasks_may_still_need() {
     let mut view = Arc::default();
     commit(&mut view, actions);
     let sent = |node: &str| {
-        let blobs = all_of(&view, node).into_keys().filter_map(|key| match key {
+        let secrets = all_of(&view, node).into_keys().filter_map(|key| match key {
             Key::Blob(id, 1) => Some(id.to_string()),
             _ => None,
         });
-        blobs.collect::<Vec<_>>()
+        secrets.collect::<Vec<_>>()
     };
     assert_eq!(sent("n1"), ["a", "b"]);
     assert!(sent("n2").is_empty());
 }
 
-/// Creates the object, or replaces what has its id.
+/// Creates the object, or replaces the one with the same ID.
 fn put(view: &View, object: impl Into<object::Object>) -> StoreAction {
     let mut object = object.into();
     let stored = match &mut object {
@@ -198,68 +199,68 @@ fn nodes() -> impl Iterator<Item = String> {
     (0..4).map(|number| format!("node{number}"))
 }
 
-fn node(number: u8, chance: u8) -> Node {
-    let attachments = (0..3).filter(|network| chance >> network & 1 == 1).map(|network: u8| NodeAttachment {
+fn node(number: u8, random: u8) -> Node {
+    let attachments = (0..3).filter(|network| random >> network & 1 == 1).map(|network: u8| NodeAttachment {
         network_id: format!("net{network}").into(),
         address: format!("10.0.{network}.{}/24", 200 + number % 4),
     });
     let mut node = Node { id: format!("node{}", number % 4).into(), ..Node::default() };
     node.attachments = attachments.collect();
-    node.data_path_addr = if chance & 8 == 0 { format!("192.168.0.{}", chance >> 6) } else { String::new() };
-    node.status.state = if chance & 48 == 0 { NodeState::Down } else { NodeState::Ready };
+    node.data_path_addr = if random & 8 == 0 { format!("192.168.0.{}", random >> 6) } else { String::new() };
+    node.status.state = if random & 48 == 0 { NodeState::Down } else { NodeState::Ready };
     node
 }
 
-/// Two tasks have each address by turns: the one that has it no more has ended in the same transaction.
-fn tasks(number: u8, chance: u8) -> [Task; 2] {
+/// Two tasks alternate on each address: the one that loses it ends in the same transaction.
+fn tasks(number: u8, random: u8) -> [Task; 2] {
     let states = [TaskState::Assigned, TaskState::Preparing, TaskState::Running, TaskState::Complete];
-    let place = number % 6;
+    let index = number % 6;
     [0, 1].map(|twin| {
-        let network = chance % 3;
-        let mut task = Task { id: format!("task{place}-{twin}").into(), ..Task::default() };
-        task.node_id = format!("node{}", (chance >> 2) % 4).into();
-        task.status.state = if number >> 7 == twin { states[usize::from(chance >> 6)] } else { TaskState::Failed };
-        task.desired_state = if chance & 16 == 0 { TaskState::Running } else { TaskState::Shutdown };
-        let address = format!("10.0.{network}.{}/24", 10 + place);
+        let network = random % 3;
+        let mut task = Task { id: format!("task{index}-{twin}").into(), ..Task::default() };
+        task.node_id = format!("node{}", (random >> 2) % 4).into();
+        task.status.state = if number >> 7 == twin { states[usize::from(random >> 6)] } else { TaskState::Failed };
+        task.desired_state = if random & 16 == 0 { TaskState::Running } else { TaskState::Shutdown };
+        let address = format!("10.0.{network}.{}/24", 10 + index);
         let network_id = format!("net{network}").into();
         task.networks = vec![NetworkAttachment { network_id, address, ..Default::default() }];
-        if chance & 32 == 0 {
-            let blob_id = format!("blob{}", place % 2);
+        if random & 32 == 0 {
+            let blob_id = format!("blob{}", index % 2);
             task.spec.container.secrets = vec![BlobReference { blob_id, ..BlobReference::default() }];
         }
         task
     })
 }
 
-/// What somebody may do to the swarm.
-fn deed(view: &View, (what, number, chance): (u8, u8, u8)) -> Vec<StoreAction> {
+/// A random change to the swarm.
+fn random_actions(view: &View, (operation, number, random): (u8, u8, u8)) -> Vec<StoreAction> {
     let network = |number: u8| format!("net{}", number % 3);
-    match what {
-        0 | 1 => vec![put(view, node(number, chance))],
-        2..=5 => tasks(number, chance).map(|task| put(view, task)).into(),
+    match operation {
+        0 | 1 => vec![put(view, node(number, random))],
+        2..=5 => tasks(number, random).map(|task| put(view, task)).into(),
         6 => {
-            let annotations = Annotations { name: format!("name{}", chance % 2), ..Annotations::default() };
+            let annotations = Annotations { name: format!("name{}", random % 2), ..Annotations::default() };
             let mut service = Service { id: format!("service{}", number % 3).into(), ..Service::default() };
             service.spec.annotations = annotations;
-            service.pending_delete = chance & 4 == 0;
-            let target = network(chance >> 3).into();
+            service.pending_delete = random & 4 == 0;
+            let target = network(random >> 3).into();
             service.spec.task.networks = vec![NetworkAttachmentSpec { target, ..NetworkAttachmentSpec::default() }];
             vec![put(view, service)]
         }
-        7 => vec![put(view, Network { id: network(number).into(), vni: u32::from(chance % 2), ..Network::default() })],
+        7 => vec![put(view, Network { id: network(number).into(), vni: u32::from(random % 2), ..Network::default() })],
         8 => {
-            let (network_id, node_id) = (network(chance).into(), format!("node{}", chance >> 6).into());
+            let (network_id, node_id) = (network(random).into(), format!("node{}", random >> 6).into());
             let address =
-                format!("10.0.{}.{}{}", chance % 3, 100 + number % 4, if chance & 4 == 0 { "/24" } else { "" });
+                format!("10.0.{}.{}{}", random % 3, 100 + number % 4, if random & 4 == 0 { "/24" } else { "" });
             let id = format!("attachment{}", number % 4).into();
             vec![put(view, Attachment { id, network_id, node_id, address, ..Attachment::default() })]
         }
         9 => {
-            let versions = vec![BlobVersion { number: u64::from(chance), ..BlobVersion::default() }];
-            let blob = Blob { id: format!("blob{}", number % 2).into(), versions, ..Blob::default() };
-            vec![put(view, Blob { version: u64::from(chance), ..blob })]
+            let versions = vec![BlobVersion { number: u64::from(random), ..BlobVersion::default() }];
+            let secret = Blob { id: format!("blob{}", number % 2).into(), versions, ..Blob::default() };
+            vec![put(view, Blob { version: u64::from(random), ..secret })]
         }
-        10 => vec![remove(ObjectKind::Task, format!("task{}-{}", number % 6, chance % 2))],
+        10 => vec![remove(ObjectKind::Task, format!("task{}-{}", number % 6, random % 2))],
         11 => vec![remove(ObjectKind::Node, format!("node{}", number % 4))],
         12 => vec![remove(ObjectKind::Network, network(number))],
         13 => vec![remove(ObjectKind::Service, format!("service{}", number % 3))],
@@ -270,28 +271,28 @@ fn deed(view: &View, (what, number, chance): (u8, u8, u8)) -> Vec<StoreAction> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Each node hears only when it is concerned, and some look at every third view only; all know at any time what they
-    /// would know if they were told everything from the beginning.
+    /// Each node gets updates only when it is affected, and some see only every third view. All must always have the same assignments as
+    /// after a full sync.
     #[test]
-    fn who_is_told_only_what_changed_knows_everything(
+    fn incremental_assignment_updates_equal_full_sync(
         deeds in proptest::collection::vec((0_u8..15, any::<u8>(), any::<u8>()), 1..80),
         forgetful in any::<bool>(),
     ) {
         let mut view = Arc::<View>::default();
         let mut directory = Directory::default();
         let mut agents: BTreeMap<String, Agent> = nodes().map(|id| (id, Agent::default())).collect();
-        agents.iter_mut().for_each(|(id, agent)| _ = agent.hear(&directory.tables(), id));
-        // Sessions that are slow, each in its own way: several earlier versions of a table are known at a time.
+        agents.iter_mut().for_each(|(id, agent)| _ = agent.receive_updates(&directory.tables(), id));
+        // Sessions that lag by different amounts, so that several earlier versions of a table are in use at once.
         let slow = |id: String| [2, 3, 5, 7, 11].map(|every| (id.clone(), every, Agent::default()));
         let mut slow: Vec<(String, usize, Agent)> = nodes().flat_map(slow).collect();
         for (index, step) in deeds.into_iter().enumerate() {
-            let actions = deed(&view, step);
+            let actions = random_actions(&view, step);
             commit(&mut view, actions);
             if index % 3 == 1 {
                 continue;
             }
             if forgetful && index % 10 == 0 {
-                // As after a long pause: what has changed is not known any more.
+                // Drop the change history, as after a long pause.
                 view = Arc::new(View::from_snapshot(view.to_snapshot()));
             }
             let concerned = directory.advance_to_view(view.clone());
@@ -302,12 +303,12 @@ proptest! {
                     AffectedNodes::Nodes(nodes) => nodes.contains(id.as_str()),
                 };
                 if is_concerned {
-                    agent.hear(&tables, id);
+                    agent.receive_updates(&tables, id);
                 }
                 prop_assert!(agent.knows(&all_of(&view, id)), "{id} at {index}");
             }
             for (id, every, agent) in slow.iter_mut().filter(|(_, every, _)| index % every == 0) {
-                agent.hear(&tables, id);
+                agent.receive_updates(&tables, id);
                 prop_assert!(agent.knows(&all_of(&view, id)), "{id}, every {every}, at {index}");
             }
         }
@@ -315,11 +316,11 @@ proptest! {
 }
 
 #[test]
-fn a_table_and_its_changes_are_encoded_once_and_not_kept() {
+fn network_table_encodings_are_shared_between_sessions_and_then_freed() {
     let mut view = view(&[("a", TaskState::Running, TaskState::Running)]);
     let mut directory = Directory::new(view.clone());
     let mut sessions = [("n1", SentAssignments::default()), ("n2", SentAssignments::default())];
-    let mut tell = |tables: Tables| {
+    let mut send = |tables: Tables| {
         let [one, other] = sessions.each_mut().map(|(node, sent)| {
             let message = SplicedAssignments::from(sent.compute_next_update(&tables, node).unwrap());
             Arc::downgrade(&message.shared[0])
@@ -327,17 +328,17 @@ fn a_table_and_its_changes_are_encoded_once_and_not_kept() {
         assert!(one.ptr_eq(&other));
         one
     };
-    let whole = tell(directory.tables());
+    let full = send(directory.tables());
     commit(&mut view, vec![remove(ObjectKind::Task, "a")]);
     directory.advance_to_view(view);
-    let step = tell(directory.tables());
-    assert_eq!((whole.strong_count(), step.strong_count()), (0, 2));
+    let step = send(directory.tables());
+    assert_eq!((full.strong_count(), step.strong_count()), (0, 2));
     sessions.iter_mut().for_each(|(_, sent)| sent.invalidate_cached_assignments());
     assert_eq!(step.strong_count(), 0);
 }
 
 #[test]
-fn an_older_view_changes_nothing() {
+fn assignment_tables_ignore_older_view() {
     let first = view(&[("a", TaskState::Running, TaskState::Running)]);
     let mut second = first.clone();
     commit(&mut second, vec![remove(ObjectKind::Task, "a")]);
@@ -346,7 +347,7 @@ fn an_older_view_changes_nothing() {
     assert!(Arc::ptr_eq(directory.tables().view(), &second));
 }
 
-/// So many nodes, each with ten tasks of a network of its rack, and all on the ingress network.
+/// A swarm of `nodes` nodes, each with ten tasks on its rack's network, and all on the ingress network.
 fn large(nodes: usize) -> Arc<View> {
     let mut view = Arc::default();
     let network = |id: String| create(Network { id: id.into(), ..Network::default() });
@@ -358,11 +359,11 @@ fn large(nodes: usize) -> Arc<View> {
         let (high, low) = (number / 250, number % 250);
         let id = NodeId::from(format!("node{number}"));
         let rack = NetworkId::from(format!("rack{}", number / 10));
-        let on = |network: &str, third: usize| NodeAttachment {
+        let attachment = |network: &str, third: usize| NodeAttachment {
             network_id: network.into(),
             address: format!("10.{third}.{high}.{low}/16"),
         };
-        let attachments = vec![on("mesh", 0), on(&rack, 1)];
+        let attachments = vec![attachment("mesh", 0), attachment(&rack, 1)];
         let data_path_addr = format!("192.168.{high}.{low}");
         let node = create(Node { id: id.clone(), attachments, data_path_addr, ..Node::default() });
         let tasks = (0..10).map(|task| create(running(&format!("{id}-{task}"), &id, &rack, number * 10 + task)));
@@ -384,47 +385,47 @@ fn running(id: &str, node: &NodeId, network: &str, number: usize) -> Task {
 }
 
 #[test]
-fn a_service_in_a_large_swarm_concerns_only_the_nodes_that_see_it() {
+fn task_change_in_large_swarm_updates_only_affected_nodes() {
     let mut view = large(300);
     let mut directory = Directory::new(view.clone());
     let ids: Vec<NodeId> = view.nodes().keys().cloned().collect();
     let mut agents: BTreeMap<NodeId, Agent> = ids.iter().map(|id| (id.clone(), Agent::default())).collect();
     for (id, agent) in &mut agents {
-        // Itself on two networks, ten tasks, 300 balancers, ten more and a hundred tasks in its rack.
-        assert_eq!(agent.hear(&directory.tables(), id), [2 + 10 + 300 + 10 + 100]);
+        // The node's two networks, its ten tasks, 300 ingress balancers, and the ten balancers and hundred tasks of its rack.
+        assert_eq!(agent.receive_updates(&directory.tables(), id), [2 + 10 + 300 + 10 + 100]);
     }
-    let mut bring = |view: &Arc<View>| {
-        let AffectedNodes::Nodes(concerned) = directory.advance_to_view(view.clone()) else {
+    let mut advance = |view: &Arc<View>| {
+        let AffectedNodes::Nodes(affected) = directory.advance_to_view(view.clone()) else {
             panic!("not everybody's business")
         };
         let tables = directory.tables();
-        let told = concerned.into_iter().map(|id| (agents.get_mut(&id).unwrap().hear(&tables, &id), id));
-        told.collect::<Vec<_>>()
+        let updates = affected.into_iter().map(|id| (agents.get_mut(&id).unwrap().receive_updates(&tables, &id), id));
+        updates.collect::<Vec<_>>()
     };
-    // Ten tasks without a network: their ten nodes hear of one each.
+    // Ten tasks without a network: each of their ten nodes gets one change.
     let tasks = (0..10).map(|number| {
         let mut task = running(&format!("new{number}"), &ids[number * 20], "", 0);
         task.networks.clear();
         create(task)
     });
     commit(&mut view, tasks.collect());
-    let told = bring(&view);
-    assert_eq!(told.len(), 10);
-    assert!(told.iter().all(|(messages, _)| messages == &[1]), "{told:?}");
-    // One in a rack: its node hears of it and of its address, its nine neighbours of the address.
+    let updates = advance(&view);
+    assert_eq!(updates.len(), 10);
+    assert!(updates.iter().all(|(messages, _)| messages == &[1]), "{updates:?}");
+    // A task on a rack network: its node gets the task and its address, the nine other nodes only the address.
     commit(&mut view, vec![create(running("other", &"node7".into(), "rack0", 60_000))]);
-    let told = bring(&view);
-    assert_eq!(told.iter().map(|(messages, _)| messages.iter().sum::<usize>()).sum::<usize>(), 11);
-    assert_eq!(told.len(), 10);
-    // What a node reports of a task that serves as before is nobody's business.
+    let updates = advance(&view);
+    assert_eq!(updates.iter().map(|(messages, _)| messages.iter().sum::<usize>()).sum::<usize>(), 11);
+    assert_eq!(updates.len(), 10);
+    // A status report for a task that keeps serving affects no node.
     let mut reported = Task::clone(&view.tasks()["other"]);
     reported.status.message = "started".into();
     commit(&mut view, vec![update(reported)]);
-    assert!(bring(&view).is_empty());
+    assert!(advance(&view).is_empty());
 }
 
 #[test]
-fn everybody_is_told_whether_an_address_is_translated() {
+fn all_nodes_are_notified_when_node_address_is_behind_nat() {
     let described = |id: &str, underlay_mtu| {
         let description = Some(NodeDescription { underlay_mtu, ..NodeDescription::default() });
         Node { id: id.into(), description, ..Node::default() }
@@ -440,7 +441,7 @@ fn everybody_is_told_whether_an_address_is_translated() {
 }
 
 #[test]
-fn a_node_is_told_when_it_is_alone_no_more() {
+fn single_node_is_notified_when_second_node_joins() {
     let node = |id: &str| create(Node { id: id.into(), ..Node::default() });
     let mut view = Arc::new(View::default());
     commit(&mut view, vec![node("a")]);
@@ -452,30 +453,31 @@ fn a_node_is_told_when_it_is_alone_no_more() {
 }
 
 #[test]
-fn a_node_is_told_all_subnets_of_its_networks() {
+fn assigned_network_includes_all_subnets() {
     let ipam = |subnet: &str, gateway: &str| IpamConfig {
         subnet: subnet.into(),
         gateway: gateway.into(),
         ..IpamConfig::default()
     };
     let ipam = vec![ipam("10.0.1.0/24", "10.0.1.1"), ipam("10.0.2.0/25", "10.0.2.7")];
-    let told = to_assigned_network(&Network { id: "n".into(), ipam, ..Network::default() }, String::new());
-    assert_eq!((told.subnet.as_str(), told.more_subnets), ("10.0.1.0/24", vec!["10.0.2.7/25".to_owned()]));
+    let assigned = to_assigned_network(&Network { id: "n".into(), ipam, ..Network::default() }, String::new());
+    assert_eq!((assigned.subnet.as_str(), assigned.more_subnets), ("10.0.1.0/24", vec!["10.0.2.7/25".to_owned()]));
 }
 
 #[test]
-fn an_address_that_a_service_has_of_its_update_leads_to_no_ports() {
+fn service_vip_retained_from_update_forwards_no_ports() {
     let mut view = view(&[]);
     let virtual_ips = vec![crate::model::VirtualIp { network_id: "net".into(), address: "10.0.1.9/24".into() }];
     let ports = vec![crate::model::PortConfig { published_port: 8080, target_port: 80, ..Default::default() }];
     let endpoint = Some(crate::model::Endpoint { ports, virtual_ips, ..Default::default() });
     commit(&mut view, vec![create(Service { id: "back".into(), endpoint, ..Service::default() })]);
-    let has_ports = |told: &Assignment| matches!(told, Assignment::Service(service) if !service.ports.is_empty());
+    let has_ports =
+        |assignment: &Assignment| matches!(assignment, Assignment::Service(service) if !service.ports.is_empty());
     assert!(!all_of(&view, "n1").values().any(has_ports));
 }
 
 #[test]
-fn a_task_is_found_by_its_host_name() {
+fn task_dns_names_include_expanded_hostname() {
     let names = |hostname: &str| {
         let mut view = view(&[("a", TaskState::Running, TaskState::Running)]);
         let mut task = Task { slot: 2, ..Task::clone(&view.tasks()["a"]) };
@@ -491,8 +493,8 @@ fn a_task_is_found_by_its_host_name() {
         commit(&mut view, vec![described]);
         directory.advance_to_view(view);
         let mut agent = Agent::default();
-        agent.hear(&directory.tables(), "n1");
-        match agent.known.remove(&Key::Endpoint("net".into(), "10.0.1.10".into())) {
+        agent.receive_updates(&directory.tables(), "n1");
+        match agent.assignments.remove(&Key::Endpoint("net".into(), "10.0.1.10".into())) {
             Some(Assignment::Endpoint(endpoint)) => endpoint.names.clone(),
             _ => Vec::new(),
         }
@@ -508,7 +510,7 @@ fn a_task_is_found_by_its_host_name() {
 }
 
 #[test]
-fn a_service_without_an_address_keeps_its_names_on_a_network_until_it_has_left() {
+fn dnsrr_service_keeps_names_on_old_network_until_update_completes() {
     use crate::model::{EndpointMode, UpdateState, UpdateStatus};
 
     let is_named = |state: Option<UpdateState>| {
@@ -529,7 +531,7 @@ fn a_service_without_an_address_keeps_its_names_on_a_network_until_it_has_left()
 }
 
 #[test]
-fn a_task_without_a_host_name_is_found_by_its_containers_id() {
+fn task_without_hostname_resolves_by_container_id() {
     use crate::model::ContainerStatus;
 
     let names = |state: TaskState, hostname: &str| {
@@ -551,8 +553,8 @@ fn a_task_without_a_host_name_is_found_by_its_containers_id() {
 }
 
 #[test]
-fn everybody_is_told_of_a_node_that_joins_with_a_translated_address() {
-    // It gets its certificate first, and describes itself in its first session.
+fn all_nodes_are_notified_when_node_joins_from_behind_nat() {
+    // A node gets its certificate first, and sends its description in its first session.
     let joined = Node { id: "a".into(), ..Node::default() };
     let mut view = Arc::new(View::default());
     commit(&mut view, vec![create(joined.clone())]);

@@ -20,12 +20,12 @@ pub(super) struct Usages(Mutex<BTreeMap<TaskId, TaskUsage>>);
 
 impl Usages {
     /// Records the usage that a node reports for its own tasks.
-    pub(super) fn record(&self, view: &View, node: &NodeId, told: Vec<TaskUsage>) {
-        if told.is_empty() {
+    pub(super) fn record(&self, view: &View, node: &NodeId, reported: Vec<TaskUsage>) {
+        if reported.is_empty() {
             return;
         }
-        let own = filter_usage_by_node(view, node, told);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(own);
+        let node_usage = filter_usage_by_node(view, node, reported);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(node_usage);
     }
 
     fn take(&self) -> BTreeMap<TaskId, TaskUsage> {
@@ -68,13 +68,13 @@ impl Shared {
     pub(super) async fn run_autoscaler(&self) {
         loop {
             let pause: Duration = self.heartbeat_period() * HEARTBEATS_PER_EVALUATION;
-            self.surroundings.clock.sleep(pause).await;
+            self.env.clock.sleep(pause).await;
             let usages = self.usages.take();
             if usages.is_empty() {
                 continue;
             }
             let view = self.store.view();
-            for changed in compute_autoscaled_services(&view, &usages, self.surroundings.clock.now_ns()) {
+            for changed in compute_autoscaled_services(&view, &usages, self.env.clock.now_ns()) {
                 let id = changed.id.clone();
                 match self.store.propose(vec![update(changed)]).await {
                     // A concurrent change of the service wins; the next evaluation comes soon.
@@ -112,7 +112,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn the_load_of_a_node_that_is_gone_is_forgotten() {
+    fn load_of_removed_node_is_dropped() {
         let mut view = View::default();
         let actions = vec![create(Node { id: "n".into(), ..Node::default() })];
         view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();

@@ -31,7 +31,7 @@ pub trait AcmeClient: Send + Sync + 'static {
     /// Reads an order.
     async fn order_state(&self, account: &AcmeAccount, order_url: &str) -> Result<OrderState, AcmeError>;
 
-    /// Asks the server to validate a challenge, unless it has begun to.
+    /// Asks the server to validate a challenge, unless validation has already started.
     async fn start_validation(
         &self,
         account: &AcmeAccount,

@@ -16,7 +16,7 @@ pub trait WebhookSender: Send + Sync + 'static {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct WebhookRequest {
-    /// A secret.
+    /// The URL, which must be kept secret.
     pub url: String,
     /// Names and ASCII values.
     pub headers: Vec<(&'static str, String)>,

@@ -25,7 +25,7 @@ use crate::transport::Caller;
 pub(crate) struct Broker {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
-    places: Arc<Mutex<ImageLocations>>,
+    locations: Arc<Mutex<ImageLocations>>,
     /// `None` if the store is not replicated.
     raft: Option<Arc<RaftNode>>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct Broker {
 impl Broker {
     /// Creates a broker backed by the leader's store.
     pub(crate) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Self {
-        Self { store, clock, places: Arc::default(), raft: None }
+        Self { store, clock, locations: Arc::default(), raft: None }
     }
 
     /// Confirms the leadership before each answer that lets a node remove images: a deposed leader may not know all services.
@@ -62,7 +62,7 @@ impl Broker {
     }
 
     fn lock_image_locations(&self) -> MutexGuard<'_, ImageLocations> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -88,15 +88,15 @@ fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
 }
 
 /// If there are more images than can be tracked, sorts first those that services use or would roll back to.
-fn sort_used_images_first(view: &View, mut told: TellImagesRequest) -> TellImagesRequest {
-    if told.images.len().max(told.tagged.len()) > IMAGES_MAX {
+fn sort_used_images_first(view: &View, mut report: TellImagesRequest) -> TellImagesRequest {
+    if report.images.len().max(report.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
         let mut used: BTreeSet<&str> = specs.flat_map(|spec| container_image_digests(&spec.task.container)).collect();
         used.extend(view.release_images().into_iter().filter_map(|name| pinned_image_digest(name)));
-        told.images.sort_by_key(|image| !used.contains(image.as_str()));
-        told.tagged.sort_by_key(|image| !used.contains(image.digest.as_str()));
+        report.images.sort_by_key(|image| !used.contains(image.as_str()));
+        report.tagged.sort_by_key(|image| !used.contains(image.digest.as_str()));
     }
-    told
+    report
 }
 
 /// The address at which other nodes reach a node; `None` while it is down.
@@ -118,22 +118,23 @@ fn node_display_name(node: &Node) -> &str {
 
 /// The nodes that have the image with this full name, by digest. Platforms are taken from managers only: a worker's
 /// claim could keep a service off all nodes.
-fn locate_image(view: &View, places: &ImageLocations, sought: &str) -> Vec<ImagePlaces> {
+fn locate_image(view: &View, locations: &ImageLocations, reference: &str) -> Vec<ImagePlaces> {
     let mut found: BTreeMap<&str, ImagePlaces> = BTreeMap::new();
     for node in view.nodes().values().filter(|node| reachable_node_address(node).is_some()) {
-        let Some((digest, platforms)) = places.find_image_on_node(&node.id, sought) else { continue };
+        let Some((digest, platforms)) = locations.find_image_on_node(&node.id, reference) else { continue };
         let image = found.entry(digest).or_default();
         image.here.push(node_display_name(node).to_owned());
         if node.role == NodeRole::Manager {
             image.managers.push(node_display_name(node).to_owned());
-            // One that has it by its digest alone does not know.
+            // A node that has the image only by digest reports no platforms.
             if !platforms.is_empty() {
                 image.platforms = platforms.to_vec();
             }
         }
     }
-    let named = |(digest, image)| ImagePlaces { name: sought.to_owned(), digest: str::to_owned(digest), ..image };
-    found.into_iter().map(named).collect()
+    let with_name =
+        |(digest, image)| ImagePlaces { name: reference.to_owned(), digest: str::to_owned(digest), ..image };
+    found.into_iter().map(with_name).collect()
 }
 
 fn authenticated_caller<T>(request: &Request<T>) -> Result<Caller, Status> {
@@ -146,22 +147,23 @@ impl images_server::Images for Broker {
     async fn tell(&self, request: Request<TellImagesRequest>) -> Result<Response<TellImagesResponse>, Status> {
         let caller = authenticated_caller(&request)?;
         let (view, now) = (self.store.view(), self.clock.instant());
-        let TellImagesRequest { images, more, tagged } = sort_used_images_first(&view, request.into_inner());
+        let TellImagesRequest { images, more: is_incremental, tagged } =
+            sort_used_images_first(&view, request.into_inner());
         // A worker could fill the leader's memory with images that do not exist.
-        if more && !caller.is_manager() {
+        if is_incremental && !caller.is_manager() {
             return Err(Status::permission_denied("only a manager may offer an image outside of a full image report"));
         }
-        let mut places = self.lock_image_locations();
-        places.retain_nodes(|known| view.nodes().contains_key(known));
-        match (more, images.as_slice()) {
+        let mut locations = self.lock_image_locations();
+        locations.retain_nodes(|id| view.nodes().contains_key(id));
+        match (is_incremental, images.as_slice()) {
             (false, _) => {
-                places.set_images(&caller.node_id, images.into_iter());
-                places.set_tags(&caller.node_id, tagged);
+                locations.set_images(&caller.node_id, images.into_iter());
+                locations.set_tags(&caller.node_id, tagged);
             }
             (true, [image]) => {
-                let is_here = places.holders_and_downloaders(image).0.contains(&&caller.node_id);
+                let is_here = locations.holders_and_downloaders(image).0.contains(&&caller.node_id);
                 if !is_here {
-                    places.record_download_start(&caller.node_id, image, now);
+                    locations.record_download_start(&caller.node_id, image, now);
                 }
             }
             (true, _) => return Err(Status::invalid_argument("an image offer must name exactly one image")),
@@ -181,11 +183,12 @@ impl images_server::Images for Broker {
         }
         let address_of =
             |id: &NodeId| view.nodes().get(id).and_then(|node| reachable_node_address(node).map(str::to_owned));
-        let own = view.nodes().get(&node);
-        let is_like_it =
-            |id: &NodeId| own.zip(view.nodes().get(id)).is_none_or(|(own, other)| have_same_platform(own, other));
-        let is_there = |id: &NodeId| address_of(id).is_some() && is_like_it(id);
-        let found = self.lock_image_locations().choose_sources(&node, &image, is_there, self.clock.instant());
+        let requester = view.nodes().get(&node);
+        let has_same_platform = |id: &NodeId| {
+            requester.zip(view.nodes().get(id)).is_none_or(|(requester, other)| have_same_platform(requester, other))
+        };
+        let is_usable = |id: &NodeId| address_of(id).is_some() && has_same_platform(id);
+        let found = self.lock_image_locations().choose_sources(&node, &image, is_usable, self.clock.instant());
         let source = |id: NodeId| {
             let hostname = view.nodes().get(&id)?.hostname().to_owned();
             Some(ImageSource { addr: address_of(&id)?, hostname, node_id: id.into() })
@@ -204,17 +207,17 @@ impl images_server::Images for Broker {
     }
 
     async fn list(&self, request: Request<ListImagesRequest>) -> Result<Response<ListImagesResponse>, Status> {
-        let (view, sought) = (self.store.view(), request.into_inner().sought);
-        if !sought.is_empty() {
-            let found = locate_image(&view, &self.lock_image_locations(), &sought);
+        let (view, reference) = (self.store.view(), request.into_inner().sought);
+        if !reference.is_empty() {
+            let found = locate_image(&view, &self.lock_image_locations(), &reference);
             return Ok(Response::new(ListImagesResponse { found, ..ListImagesResponse::default() }));
         }
         let images = view.services().values().map(|service| service.spec.task.container.image.rsplit_once('@'));
         let pinned: BTreeSet<(&str, &str)> = images.flatten().collect();
         let hostname = |id: &&NodeId| Some(node_display_name(view.nodes().get(*id)?).to_owned());
-        let places = self.lock_image_locations();
-        let places_of = |(name, digest): &(&str, &str)| {
-            let (here, coming) = places.holders_and_downloaders(digest);
+        let locations = self.lock_image_locations();
+        let locations_of = |(name, digest): &(&str, &str)| {
+            let (holders, downloaders) = locations.holders_and_downloaders(digest);
             let names = |nodes: Vec<&NodeId>| {
                 let mut names: Vec<String> = nodes.iter().filter_map(hostname).collect();
                 names.sort();
@@ -223,12 +226,12 @@ impl images_server::Images for Broker {
             ImagePlaces {
                 name: (*name).to_owned(),
                 digest: (*digest).to_owned(),
-                here: names(here),
-                coming: names(coming),
+                here: names(holders),
+                coming: names(downloaders),
                 ..ImagePlaces::default()
             }
         };
-        let images = pinned.iter().map(places_of).collect();
+        let images = pinned.iter().map(locations_of).collect();
         Ok(Response::new(ListImagesResponse { images, ..ListImagesResponse::default() }))
     }
 }
@@ -261,7 +264,7 @@ mod tests {
         SeekImageRequest { image: image.into(), ..SeekImageRequest::default() }
     }
 
-    fn telling(images: &[&str]) -> TellImagesRequest {
+    fn image_report(images: &[&str]) -> TellImagesRequest {
         let images = images.iter().map(|image| (*image).to_owned()).collect();
         TellImagesRequest { images, ..TellImagesRequest::default() }
     }
@@ -290,20 +293,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_image_is_for_nodes_with_a_task_that_needs_it() {
+    async fn image_broker_authorizes_only_nodes_with_task_needing_image() {
         let broker = swarm().await;
         let seek = async |node: &str, image: &str| {
             let found = broker.seek(from(node, seeking(image))).await;
             found.map(|found| found.into_inner().sources.into_iter().map(|source| source.addr).collect::<Vec<_>>())
         };
-        let told = telling(&["sha256:a", "sha256:b"]);
-        broker.tell(from("n3", told)).await.unwrap();
+        let report = image_report(&["sha256:a", "sha256:b"]);
+        broker.tell(from("n3", report)).await.unwrap();
         assert_eq!(seek("n1", "sha256:a").await.unwrap(), ["10.0.0.3"]);
         assert_eq!(seek("n2", "sha256:a").await.unwrap(), ["10.0.0.3", "10.0.0.1"], "the one has it, the other will");
         assert_eq!(seek("n1", "sha256:b").await.unwrap_err().code(), tonic::Code::PermissionDenied);
         for (node, image, allowed) in [("n1", "sha256:a", true), ("n1", "sha256:b", false), ("n3", "sha256:a", false)] {
-            let asked = AuthorizeImageRequest { node_id: node.into(), image: image.into() };
-            assert_eq!(broker.authorize(from("n3", asked)).await.unwrap().into_inner().allowed, allowed, "{node}");
+            let request = AuthorizeImageRequest { node_id: node.into(), image: image.into() };
+            assert_eq!(broker.authorize(from("n3", request)).await.unwrap().into_inner().allowed, allowed, "{node}");
         }
         let listed = broker.list(from("n1", ListImagesRequest::default())).await.unwrap().into_inner().images;
         assert_eq!(broker.nodes_with_image("app:1@sha256:a"), BTreeSet::from(["n3".into()]));
@@ -328,12 +331,12 @@ mod tests {
         service.spec.task.container.mounts.push(tools);
         broker.store.propose(vec![update(service)]).await.unwrap();
         let request = SeekImageRequest { list_service_images: true, ..seeking("") };
-        let answer = broker.seek(from("n3", request)).await.unwrap().into_inner();
-        assert_eq!(answer.service_images.unwrap().names, ["app:1@sha256:a", "app:2", "app:3", "tools"]);
+        let response = broker.seek(from("n3", request)).await.unwrap().into_inner();
+        assert_eq!(response.service_images.unwrap().names, ["app:1@sha256:a", "app:2", "app:3", "tools"]);
     }
 
     #[tokio::test]
-    async fn an_image_that_is_only_mounted_is_needed_too() {
+    async fn image_broker_authorizes_images_used_by_mounts() {
         let broker = swarm().await;
         let mut tools = Mount { source: "tools:1@sha256:t".into(), ..Mount::default() };
         tools.set_type(MountType::Image);
@@ -341,16 +344,16 @@ mod tests {
         task.spec.container.mounts.push(tools);
         broker.store.propose(vec![update(task)]).await.unwrap();
         for (node, allowed) in [("n1", true), ("n2", false)] {
-            let asked = AuthorizeImageRequest { node_id: node.into(), image: "sha256:t".into() };
-            assert_eq!(broker.authorize(from("n3", asked)).await.unwrap().into_inner().allowed, allowed, "{node}");
+            let request = AuthorizeImageRequest { node_id: node.into(), image: "sha256:t".into() };
+            assert_eq!(broker.authorize(from("n3", request)).await.unwrap().into_inner().allowed, allowed, "{node}");
         }
     }
 
     #[tokio::test]
-    async fn only_a_manager_offers_images_and_one_at_a_time() {
+    async fn image_offer_requires_manager_and_single_image() {
         let broker = swarm().await;
         let offer = async |role: NodeRole, images: &[&str]| {
-            let mut request = from("n3", TellImagesRequest { more: true, ..telling(images) });
+            let mut request = from("n3", TellImagesRequest { more: true, ..image_report(images) });
             request.extensions_mut().get_mut::<Caller>().unwrap().role = role;
             broker.tell(request).await.map_or_else(|status| status.code(), |_| tonic::Code::Ok)
         };
@@ -359,7 +362,7 @@ mod tests {
         assert_eq!(broker.lock_image_locations().holders_and_downloaders("sha256:a"), (vec![], vec![]));
         assert_eq!(offer(NodeRole::Manager, &["sha256:a"]).await, tonic::Code::Ok);
         assert_eq!(broker.lock_image_locations().holders_and_downloaders("sha256:a"), (vec![], vec![&"n3".into()]));
-        broker.tell(from("n3", telling(&["sha256:a"]))).await.unwrap();
+        broker.tell(from("n3", image_report(&["sha256:a"]))).await.unwrap();
         assert_eq!(offer(NodeRole::Manager, &["sha256:a"]).await, tonic::Code::Ok);
         assert_eq!(
             broker.lock_image_locations().holders_and_downloaders("sha256:a"),
@@ -369,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_an_image_that_no_registry_gives_is_told_by_its_tag_and_by_its_digest() {
+    async fn local_only_image_is_located_by_tag_and_by_digest() {
         let broker = swarm().await;
         let mut manager = Node::clone(&broker.store.view().nodes()["n3"]);
         manager.role = NodeRole::Manager;
@@ -378,16 +381,16 @@ mod tests {
             let platforms = vec![Platform { architecture: node.into(), os: "linux".into() }];
             let called =
                 ImagePlaces { name: "app:1".into(), digest: digest.into(), platforms, ..ImagePlaces::default() };
-            let told = TellImagesRequest { tagged: vec![called], ..telling(&[digest]) };
-            broker.tell(from(node, told)).await.unwrap();
+            let report = TellImagesRequest { tagged: vec![called], ..image_report(&[digest]) };
+            broker.tell(from(node, report)).await.unwrap();
         }
-        let seek = async |sought: &str| {
-            let answer = broker.list(from("n3", ListImagesRequest { sought: sought.into() })).await.unwrap();
-            let told = |image: ImagePlaces| {
+        let seek = async |reference: &str| {
+            let response = broker.list(from("n3", ListImagesRequest { sought: reference.into() })).await.unwrap();
+            let report = |image: ImagePlaces| {
                 let platforms: Vec<String> = image.platforms.into_iter().map(|one| one.architecture).collect();
                 [image.digest, image.here.join(" "), image.managers.join(" "), platforms.join(" ")].join("|")
             };
-            answer.into_inner().found.into_iter().map(told).collect::<Vec<_>>()
+            response.into_inner().found.into_iter().map(report).collect::<Vec<_>>()
         };
         assert_eq!(seek("app:1").await, ["sha256:a|n1||", "sha256:b|n2 n3|n3|n3"]);
         assert_eq!(seek("other@sha256:a").await, ["sha256:a|n1||"]);
@@ -399,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_sent_to_none_of_another_architecture() {
+    async fn image_sources_exclude_nodes_of_other_architecture() {
         let broker = swarm().await;
         for (id, architecture) in [("n1", "x86_64"), ("n2", "amd64"), ("n3", "aarch64")] {
             let platform = Some(Platform { architecture: architecture.into(), os: "linux".into() });
@@ -408,18 +411,18 @@ mod tests {
             broker.store.propose(vec![update(node)]).await.unwrap();
         }
         for node in ["n2", "n3"] {
-            broker.tell(from(node, telling(&["sha256:a"]))).await.unwrap();
+            broker.tell(from(node, image_report(&["sha256:a"]))).await.unwrap();
         }
         let found = broker.seek(from("n1", seeking("sha256:a"))).await.unwrap().into_inner();
         assert_eq!(found.sources.into_iter().map(|source| source.node_id).collect::<Vec<_>>(), ["n2"]);
     }
 
     #[tokio::test]
-    async fn of_very_many_images_those_of_services_are_remembered() {
+    async fn oversized_image_report_keeps_service_images() {
         let broker = swarm().await;
-        let mut told = telling(&["sha256:a"]);
-        told.images.splice(..0, (0..2000).map(|number| format!("sha256:{number}")));
-        broker.tell(from("n3", told)).await.unwrap();
+        let mut report = image_report(&["sha256:a"]);
+        report.images.splice(..0, (0..2000).map(|number| format!("sha256:{number}")));
+        broker.tell(from("n3", report)).await.unwrap();
         for (image, nodes) in [("app@sha256:a", 1), ("app@sha256:0", 1), ("app@sha256:1999", 0)] {
             assert_eq!(broker.nodes_with_image(image).len(), nodes, "{image}");
         }

@@ -51,7 +51,7 @@ pub(crate) struct ImageExchange {
 }
 
 struct Shared {
-    shelf: Arc<dyn ImageShelf>,
+    store: Arc<dyn ImageShelf>,
     managers: Arc<Managers>,
     tls: Arc<Tls>,
     timing: Timing,
@@ -59,29 +59,30 @@ struct Shared {
     /// Nodes to which a connection timed out, and when.
     avoided: Mutex<BTreeMap<NodeId, Instant>>,
     /// The last image report and the session that it was sent in; `None` if it must be sent again.
-    told: Mutex<Option<(String, TellImagesRequest)>>,
+    last_report: Mutex<Option<(String, TellImagesRequest)>>,
     sending: Arc<Semaphore>,
 }
 
 impl ImageExchange {
-    /// Creates an exchange for the images in `shelf`, using this node's certificate.
+    /// Creates an exchange for the images in `store`, using this node's certificate.
     pub(crate) fn new(
-        shelf: Arc<dyn ImageShelf>,
+        store: Arc<dyn ImageShelf>,
         managers: Arc<Managers>,
         tls: Arc<Tls>,
         timing: Timing,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let (avoided, told, sending) = (Mutex::default(), Mutex::default(), Arc::new(Semaphore::new(UPLOADS_MAX)));
-        Self { shared: Arc::new(Shared { shelf, managers, tls, timing, clock, avoided, told, sending }) }
+        let (avoided, last_report, sending) =
+            (Mutex::default(), Mutex::default(), Arc::new(Semaphore::new(UPLOADS_MAX)));
+        Self { shared: Arc::new(Shared { store, managers, tls, timing, clock, avoided, last_report, sending }) }
     }
 
     /// Serves other nodes at the data path address `addr` until `stop`, and reports the local images to each leader.
-    /// The routes in `beside` are served on the same port.
+    /// The routes in `other_routes` are served on the same port.
     pub(crate) async fn serve_and_report_images(
         self,
         addr: &str,
-        beside: Routes,
+        other_routes: Routes,
         session: watch::Receiver<Option<SessionMessage>>,
         stop: CancellationToken,
     ) {
@@ -93,17 +94,17 @@ impl ImageExchange {
         };
         let Some(listener) = listener else { return };
         let (tls, timing, clock) = (self.shared.tls.clone(), self.shared.timing, self.shared.clock.clone());
-        let routes = beside.add_service(LayersServer::new(self.clone())).prepare();
+        let routes = other_routes.add_service(LayersServer::new(self.clone())).prepare();
         let serving =
             transport::serve_grpc_over_tls(listener, tls, timing.with_large_frames(), clock, routes, stop.clone());
-        let telling = async {
+        let reporting = async {
             // Cancel safe: the next agent reports to the leader again.
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = self.run_image_reporter(session) => {}
             }
         };
-        if let (Err(error), ()) = tokio::join!(serving, telling) {
+        if let (Err(error), ()) = tokio::join!(serving, reporting) {
             tracing::error!(
                 error = crate::error::format_error_chain(&error),
                 "the image server failed; other nodes cannot fetch images from this one"
@@ -113,11 +114,11 @@ impl ImageExchange {
 
     async fn run_image_reporter(&self, mut session: watch::Receiver<Option<SessionMessage>>) {
         loop {
-            // Another leader begins with another session.
-            let of = |now: &SessionMessage| now.session_id.clone();
-            let leader = session.wait_for(Option::is_some).await.map(|now| now.as_ref().map(of));
+            // A new leader means a new session ID.
+            let session_id_of = |now: &SessionMessage| now.session_id.clone();
+            let leader = session.wait_for(Option::is_some).await.map(|now| now.as_ref().map(session_id_of));
             let Ok(Some(leader)) = leader else { return };
-            let now = (leader, self.shared.shelf.images().await);
+            let now = (leader, self.shared.store.images().await);
             // Recorded first, so that anything the leader forgets meanwhile is reported again.
             let before = self.shared.lock_last_image_report().replace(now.clone());
             if before.as_ref() != Some(&now) && !self.report_images(now.1).await {
@@ -129,8 +130,9 @@ impl ImageExchange {
 
     /// Whether the leader accepted the report, or does not support reports.
     async fn report_images(&self, request: TellImagesRequest) -> bool {
-        let told = async { self.shared.call_with_timeout(self.shared.connect_to_leader().await?.tell(request)).await };
-        match told.await {
+        let report =
+            async { self.shared.call_with_timeout(self.shared.connect_to_leader().await?.tell(request)).await };
+        match report.await {
             Ok(_) => true,
             Err(status) => {
                 tracing::debug!(
@@ -156,12 +158,12 @@ async fn wait_for_next_poll(clock: &Arc<dyn Clock>, session: &mut watch::Receive
 
 /// Retries until the bind succeeds: a booting host may not have its address yet.
 async fn bind_with_retry(addr: SocketAddr, clock: &dyn Clock) -> TcpListener {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         match transport::bind_node_listener(addr).await {
             Ok(listener) => return listener,
             Err(error) => {
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(%addr, %error, "cannot listen on the node port; other nodes cannot fetch images \
                          from this one until it succeeds");
                 }
@@ -179,8 +181,8 @@ impl Shared {
 
     /// The leader's response, if it arrives before the timeout.
     async fn call_with_timeout<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-        let answer = self.clock.timeout(self.timing.connect_timeout(), call).await;
-        answer.map_err(|_| Status::deadline_exceeded("the manager did not answer in time"))?.map(Response::into_inner)
+        let response = self.clock.timeout(self.timing.connect_timeout(), call).await;
+        response.map_err(|_| Status::deadline_exceeded("the manager did not answer in time"))?.map(Response::into_inner)
     }
 
     fn lock_timed_out_nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
@@ -188,7 +190,7 @@ impl Shared {
     }
 
     fn lock_last_image_report(&self) -> MutexGuard<'_, Option<(String, TellImagesRequest)>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn has_node_timed_out_recently(&self, node: &NodeId) -> bool {
@@ -222,8 +224,8 @@ impl Shared {
             }
         };
         self.lock_timed_out_nodes().remove(&node);
-        let (clock, patience) = (self.clock.clone(), self.timing.request_timeout());
-        Ok(Arc::new(Peer { node, image: image.to_owned(), channel, clock, patience, received: Arc::default() }))
+        let (clock, idle_timeout) = (self.clock.clone(), self.timing.request_timeout());
+        Ok(Arc::new(Peer { node, image: image.to_owned(), channel, clock, idle_timeout, received: Arc::default() }))
     }
 
     /// Asks the leader which nodes have an image.
@@ -252,7 +254,7 @@ impl ImagePeers for ImageExchange {
     async fn list_service_images(&self) -> Result<Vec<String>, ExecutorError> {
         let request = SeekImageRequest { list_service_images: true, ..SeekImageRequest::default() };
         let call = async { self.shared.connect_to_leader().await?.seek(request).await };
-        let reason = match self.shared.call_with_timeout(call).await.map(|answer| answer.service_images) {
+        let reason = match self.shared.call_with_timeout(call).await.map(|response| response.service_images) {
             Ok(Some(images)) => return Ok(images.names),
             Err(status) if !matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
                 transport::describe_status(&status)
@@ -298,16 +300,21 @@ impl Layers for ImageExchange {
         let caller =
             caller.ok_or_else(|| Status::unauthenticated("a client certificate issued by this swarm is required"))?;
         let FetchLayerRequest { image, digest } = request.into_inner();
-        let place = self.shared.sending.clone().try_acquire_owned();
-        let place = place
+        let permit = self.shared.sending.clone().try_acquire_owned();
+        let permit = permit
             .map_err(|_| Status::resource_exhausted("this node has reached its limit of concurrent image uploads"))?;
-        let asked = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
-        if !self.shared.call_with_timeout(self.shared.connect_to_leader().await?.authorize(asked)).await?.allowed {
+        let authorization = AuthorizeImageRequest { node_id: caller.node_id.to_string(), image: image.clone() };
+        if !self
+            .shared
+            .call_with_timeout(self.shared.connect_to_leader().await?.authorize(authorization))
+            .await?
+            .allowed
+        {
             return Err(Status::permission_denied(format!("no task of node {} needs image {image}", caller.node_id)));
         }
-        let parts = self.shared.shelf.part(&image, &digest).map(move |part| {
+        let parts = self.shared.store.part(&image, &digest).map(move |part| {
             // Holds the permit for as long as the stream is read.
-            let _place = &place;
+            let _permit = &permit;
             part.map(|data| LayerPart { data }).map_err(|error| Status::not_found(error.to_string()))
         });
         Ok(Response::new(parts.boxed()))
@@ -322,39 +329,39 @@ mod tests {
     use crate::env::ManualClock;
 
     #[tokio::test]
-    async fn a_port_that_cannot_be_had_yet_is_listened_on_later() {
+    async fn image_server_retries_bind_until_port_is_free() {
         let clock = ManualClock::starting_at(1);
-        let taken = TcpListener::bind("127.0.0.77:0").await.unwrap();
-        let addr = taken.local_addr().unwrap();
+        let blocker = TcpListener::bind("127.0.0.77:0").await.unwrap();
+        let addr = blocker.local_addr().unwrap();
         let mut listening = Box::pin(bind_with_retry(addr, &clock));
         assert!((&mut listening).now_or_never().is_none());
-        drop(taken);
+        drop(blocker);
         clock.advance(POLL_INTERVAL);
         assert_eq!(listening.await.local_addr().unwrap(), addr);
     }
 
     #[tokio::test]
-    async fn packets_with_images_fit_through_tunnels() {
+    async fn image_server_limits_tcp_mss_to_fit_tunnels() {
         let listener = bind_with_retry("127.0.0.1:0".parse().unwrap(), &ManualClock::starting_at(1)).await;
         let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         assert!(socket2::SockRef::from(&caller).tcp_mss().unwrap() <= 1220);
     }
 
     #[test]
-    fn a_node_that_was_alone_looks_for_images_as_soon_as_another_joins() {
-        let hands = ManualClock::starting_at(1);
-        let clock: Arc<dyn Clock> = Arc::new(hands.clone());
-        let told = |is_alone| Some(SessionMessage { is_alone, ..SessionMessage::default() });
-        let (sender, mut session) = watch::channel(told(true));
-        let mut resting = Box::pin(wait_for_next_poll(&clock, &mut session));
-        assert!((&mut resting).now_or_never().is_none());
-        hands.advance(POLL_INTERVAL);
-        assert!((&mut resting).now_or_never().is_none(), "nobody waits for its images");
-        sender.send_replace(told(false));
-        assert!(resting.now_or_never().is_some());
-        let mut resting = Box::pin(wait_for_next_poll(&clock, &mut session));
-        assert!((&mut resting).now_or_never().is_none());
-        hands.advance(POLL_INTERVAL);
-        assert!(resting.now_or_never().is_some());
+    fn single_node_polls_images_as_soon_as_another_node_joins() {
+        let manual_clock = ManualClock::starting_at(1);
+        let clock: Arc<dyn Clock> = Arc::new(manual_clock.clone());
+        let message = |is_alone| Some(SessionMessage { is_alone, ..SessionMessage::default() });
+        let (sender, mut session) = watch::channel(message(true));
+        let mut waiting = Box::pin(wait_for_next_poll(&clock, &mut session));
+        assert!((&mut waiting).now_or_never().is_none());
+        manual_clock.advance(POLL_INTERVAL);
+        assert!((&mut waiting).now_or_never().is_none(), "nobody waits for its images");
+        sender.send_replace(message(false));
+        assert!(waiting.now_or_never().is_some());
+        let mut waiting = Box::pin(wait_for_next_poll(&clock, &mut session));
+        assert!((&mut waiting).now_or_never().is_none());
+        manual_clock.advance(POLL_INTERVAL);
+        assert!(waiting.now_or_never().is_some());
     }
 }

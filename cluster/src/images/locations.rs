@@ -26,11 +26,11 @@ const TAGGED_BYTES_MAX: usize = 2000;
 /// Tracks which nodes have which images. Images are identified by manifest or index digest.
 #[derive(Debug, Default)]
 pub(super) struct ImageLocations {
-    here: BTreeMap<NodeId, BTreeSet<String>>,
+    images_by_node: BTreeMap<NodeId, BTreeSet<String>>,
     /// Per node, the images with a tag that no registry is known to have had.
     tagged: BTreeMap<NodeId, Vec<ImagePlaces>>,
     /// By image: the nodes that are fetching it, in order of arrival.
-    coming: BTreeMap<String, Vec<Download>>,
+    downloads: BTreeMap<String, Vec<Download>>,
 }
 
 #[derive(Debug)]
@@ -46,11 +46,11 @@ impl ImageLocations {
     pub(super) fn set_images(&mut self, node: &NodeId, images: impl Iterator<Item = String>) {
         let images = images.filter(|image| image.len() <= DIGEST_LENGTH_MAX).take(IMAGES_MAX);
         let images: BTreeSet<String> = images.collect();
-        self.coming.retain(|image, nodes| {
-            nodes.retain(|coming| coming.node != *node || !images.contains(image));
+        self.downloads.retain(|image, nodes| {
+            nodes.retain(|download| download.node != *node || !images.contains(image));
             !nodes.is_empty()
         });
-        self.here.insert(node.clone(), images);
+        self.images_by_node.insert(node.clone(), images);
     }
 
     /// Replaces the tagged images of a node.
@@ -70,13 +70,13 @@ impl ImageLocations {
         };
         let tagged = self.tagged.get(node).and_then(|images| images.iter().find(is_it));
         let digest = by_digest.or_else(|| Some(tagged?.digest.as_str()))?;
-        let is_here = self.here.get(node).is_some_and(|images| images.contains(digest));
+        let is_here = self.images_by_node.get(node).is_some_and(|images| images.contains(digest));
         is_here.then(|| (digest, tagged.map(|image| image.platforms.as_slice()).unwrap_or_default()))
     }
 
     /// Forgets the nodes that are gone.
     pub(super) fn retain_nodes(&mut self, is_known: impl Fn(&NodeId) -> bool) {
-        self.here.retain(|node, _| is_known(node));
+        self.images_by_node.retain(|node, _| is_known(node));
         self.tagged.retain(|node, _| is_known(node));
     }
 
@@ -89,60 +89,60 @@ impl ImageLocations {
         &mut self,
         node: &NodeId,
         image: &str,
-        is_there: impl Fn(&NodeId) -> bool,
+        is_usable: impl Fn(&NodeId) -> bool,
         now: Instant,
     ) -> Vec<NodeId> {
-        if let Some(images) = self.here.get_mut(node) {
+        if let Some(images) = self.images_by_node.get_mut(node) {
             images.remove(image);
         }
-        let place = self.record_download_start(node, image, now);
-        let Some(coming) = self.coming.get_mut(image) else { return Vec::new() };
+        let index = self.record_download_start(node, image, now);
+        let Some(downloads) = self.downloads.get_mut(image) else { return Vec::new() };
         let burden = |other: &NodeId| {
-            coming.iter().filter(|known| known.node != *node && known.from.first() == Some(other)).count()
+            downloads.iter().filter(|download| download.node != *node && download.from.first() == Some(other)).count()
         };
-        let waiting = nodes_waiting_for(coming, node);
-        let having = self.here.iter().filter(|(_, images)| images.contains(image)).map(|(other, _)| other);
-        let getting = coming.iter().take(place).map(|known| &known.node);
-        let found = having.chain(getting).filter(|other| is_there(other) && !waiting.contains(other));
+        let waiting = nodes_waiting_for(downloads, node);
+        let holders = self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(other, _)| other);
+        let downloaders = downloads.iter().take(index).map(|download| &download.node);
+        let found = holders.chain(downloaders).filter(|other| is_usable(other) && !waiting.contains(other));
         let mut found: Vec<(usize, NodeId)> = found.map(|other| (burden(other), other.clone())).collect();
         // At equal load, nodes that have the image come before those that are fetching it, and earlier downloads before
         // later ones.
         found.sort_by_key(|(burden, _)| burden / DOWNLOADERS_PER_SOURCE);
         let sources: Vec<NodeId> = found.into_iter().map(|(_, other)| other).take(SOURCES_MAX).collect();
-        if let Some(own) = coming.get_mut(place) {
-            own.from.clone_from(&sources);
+        if let Some(entry) = downloads.get_mut(index) {
+            entry.from.clone_from(&sources);
         }
         sources
     }
 
     /// The nodes that have an image, and those that are fetching it.
     pub(super) fn holders_and_downloaders(&self, image: &str) -> (Vec<&NodeId>, Vec<&NodeId>) {
-        let here = self.here.iter().filter(|(_, images)| images.contains(image)).map(|(node, _)| node);
-        let coming = self.coming.get(image).into_iter().flatten().map(|coming| &coming.node);
-        (here.collect(), coming.collect())
+        let holders = self.images_by_node.iter().filter(|(_, images)| images.contains(image)).map(|(node, _)| node);
+        let downloading = self.downloads.get(image).into_iter().flatten().map(|downloading| &downloading.node);
+        (holders.collect(), downloading.collect())
     }
 
     /// Records that a node is fetching an image, or is about to report it. Returns its position among the downloaders.
     pub(super) fn record_download_start(&mut self, node: &NodeId, image: &str, now: Instant) -> usize {
-        self.coming.retain(|_, nodes| {
-            nodes.retain(|coming| now.saturating_duration_since(coming.since) < DOWNLOAD_TIMEOUT);
+        self.downloads.retain(|_, nodes| {
+            nodes.retain(|downloading| now.saturating_duration_since(downloading.since) < DOWNLOAD_TIMEOUT);
             !nodes.is_empty()
         });
-        let coming = self.coming.entry(image.to_owned()).or_default();
-        if let Some(place) = coming.iter().position(|known| known.node == *node) {
-            return place;
+        let downloading = self.downloads.entry(image.to_owned()).or_default();
+        if let Some(index) = downloading.iter().position(|download| download.node == *node) {
+            return index;
         }
-        coming.push(Download { node: node.clone(), since: now, from: Vec::new() });
-        coming.len() - 1
+        downloading.push(Download { node: node.clone(), since: now, from: Vec::new() });
+        downloading.len() - 1
     }
 }
 
 /// The nodes that wait for a node, directly or indirectly.
-fn nodes_waiting_for<'a>(coming: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
-    let (mut waiting, mut asked) = (BTreeSet::new(), vec![node]);
-    while let Some(source) = asked.pop() {
-        let direct = coming.iter().filter(|known| known.from.contains(source)).map(|known| &known.node);
-        asked.extend(direct.filter(|known| waiting.insert(*known)));
+fn nodes_waiting_for<'a>(downloads: &'a [Download], node: &'a NodeId) -> BTreeSet<&'a NodeId> {
+    let (mut waiting, mut pending) = (BTreeSet::new(), vec![node]);
+    while let Some(source) = pending.pop() {
+        let direct = downloads.iter().filter(|other| other.from.contains(source)).map(|other| &other.node);
+        pending.extend(direct.filter(|other| waiting.insert(*other)));
     }
     waiting
 }
@@ -158,95 +158,98 @@ mod tests {
     }
 
     #[test]
-    fn one_node_asks_the_registry_and_the_others_each_other() {
-        let (mut places, now) = (ImageLocations::default(), Instant::now());
+    fn first_node_pulls_from_registry_and_others_from_peers() {
+        let (mut locations, now) = (ImageLocations::default(), Instant::now());
         let first: Vec<NodeId> = (0..40)
-            .filter_map(|node| places.choose_sources(&id(node), IMAGE, |_| true, now).first().cloned())
+            .filter_map(|node| locations.choose_sources(&id(node), IMAGE, |_| true, now).first().cloned())
             .collect();
         assert_eq!(first.len(), 39);
-        let most = (0..40).map(|node| first.iter().filter(|source| **source == id(node)).count()).max();
-        assert!(most <= Some(DOWNLOADERS_PER_SOURCE), "nobody serves them all: {first:?}");
+        let max_downloaders = (0..40).map(|node| first.iter().filter(|source| **source == id(node)).count()).max();
+        assert!(max_downloaders <= Some(DOWNLOADERS_PER_SOURCE), "nobody serves them all: {first:?}");
         assert!(
-            places.choose_sources(&id(0), IMAGE, |_| true, now).is_empty(),
+            locations.choose_sources(&id(0), IMAGE, |_| true, now).is_empty(),
             "a repeated request does not wait for later ones"
         );
-        assert_eq!(places.choose_sources(&id(1), IMAGE, |_| true, now), [id(0)]);
+        assert_eq!(locations.choose_sources(&id(1), IMAGE, |_| true, now), [id(0)]);
         assert_eq!(
-            places.choose_sources(&id(2), IMAGE, |node| *node != id(0), now),
+            locations.choose_sources(&id(2), IMAGE, |node| *node != id(0), now),
             [id(1)],
             "who is away is asked for nothing"
         );
     }
 
     #[test]
-    fn who_has_an_image_is_asked_until_he_says_otherwise() {
-        let (mut places, now) = (ImageLocations::default(), Instant::now());
-        places.choose_sources(&id(1), IMAGE, |_| true, now);
-        places.set_images(&id(1), [IMAGE.to_owned(), "sha256:2".to_owned()].into_iter());
-        assert_eq!(places.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![]));
-        assert_eq!(places.choose_sources(&id(0), IMAGE, |_| true, now), [id(1)]);
-        assert_eq!(places.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![&id(0)]));
-        // It was removed there, and is wanted again.
-        assert!(places.choose_sources(&id(1), IMAGE, |_| true, now).is_empty(), "the other waits for it");
-        places.set_images(&id(1), std::iter::empty());
-        places.retain_nodes(|node| *node != id(1));
-        assert!(places.choose_sources(&id(2), "sha256:2", |_| true, now).is_empty());
+    fn image_holder_is_source_until_it_reports_removal() {
+        let (mut locations, now) = (ImageLocations::default(), Instant::now());
+        locations.choose_sources(&id(1), IMAGE, |_| true, now);
+        locations.set_images(&id(1), [IMAGE.to_owned(), "sha256:2".to_owned()].into_iter());
+        assert_eq!(locations.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![]));
+        assert_eq!(locations.choose_sources(&id(0), IMAGE, |_| true, now), [id(1)]);
+        assert_eq!(locations.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![&id(0)]));
+        // Node 1 has removed the image, and needs it again.
+        assert!(locations.choose_sources(&id(1), IMAGE, |_| true, now).is_empty(), "the other waits for it");
+        locations.set_images(&id(1), std::iter::empty());
+        locations.retain_nodes(|node| *node != id(1));
+        assert!(locations.choose_sources(&id(2), "sha256:2", |_| true, now).is_empty());
         assert!(
-            places.choose_sources(&id(3), IMAGE, |_| true, now + DOWNLOAD_TIMEOUT).is_empty(),
+            locations.choose_sources(&id(3), IMAGE, |_| true, now + DOWNLOAD_TIMEOUT).is_empty(),
             "the others have given up"
         );
     }
 
     #[test]
-    fn nobody_waits_for_a_node_that_waits_for_him() {
-        let (mut places, now) = (ImageLocations::default(), Instant::now());
+    fn image_source_selection_avoids_wait_cycles() {
+        let (mut locations, now) = (ImageLocations::default(), Instant::now());
         let image = || [IMAGE.to_owned()].into_iter();
-        places.set_images(&id(8), image());
-        places.set_images(&id(9), image());
-        assert_eq!(places.choose_sources(&id(0), IMAGE, |_| true, now), [id(8), id(9)]);
-        assert_eq!(places.choose_sources(&id(1), IMAGE, |node| *node == id(0), now), [id(0)]);
-        // Both have lost it. Whoever is only asked second is waited for, too.
-        assert_eq!(places.choose_sources(&id(9), IMAGE, |_| true, now), [id(8)]);
-        assert!(places.choose_sources(&id(8), IMAGE, |_| true, now).is_empty(), "all of them wait for it");
+        locations.set_images(&id(8), image());
+        locations.set_images(&id(9), image());
+        assert_eq!(locations.choose_sources(&id(0), IMAGE, |_| true, now), [id(8), id(9)]);
+        assert_eq!(locations.choose_sources(&id(1), IMAGE, |node| *node == id(0), now), [id(0)]);
+        // Both holders have lost the image. A node also counts as waiting for its second-choice source.
+        assert_eq!(locations.choose_sources(&id(9), IMAGE, |_| true, now), [id(8)]);
+        assert!(locations.choose_sources(&id(8), IMAGE, |_| true, now).is_empty(), "all of them wait for it");
     }
 
     #[test]
-    fn what_is_no_digest_is_not_kept() {
-        let (mut places, long) = (ImageLocations::default(), "a".repeat(DIGEST_LENGTH_MAX + 1));
-        places.set_images(&id(1), [long.clone(), IMAGE.to_owned()].into_iter());
-        assert_eq!(places.holders_and_downloaders(&long), (vec![], vec![]));
-        assert_eq!(places.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![]));
+    fn image_index_ignores_overlong_digest() {
+        let (mut locations, long) = (ImageLocations::default(), "a".repeat(DIGEST_LENGTH_MAX + 1));
+        locations.set_images(&id(1), [long.clone(), IMAGE.to_owned()].into_iter());
+        assert_eq!(locations.holders_and_downloaders(&long), (vec![], vec![]));
+        assert_eq!(locations.holders_and_downloaders(IMAGE), (vec![&id(1)], vec![]));
     }
 
     #[test]
-    fn an_image_is_found_by_what_a_node_calls_it_while_it_is_there() {
-        let (mut places, long) = (ImageLocations::default(), "a".repeat(TAGGED_BYTES_MAX));
+    fn image_is_found_by_node_tag_only_while_node_has_it() {
+        let (mut locations, long) = (ImageLocations::default(), "a".repeat(TAGGED_BYTES_MAX));
         let platforms = vec![Platform { architecture: "arm64".into(), os: "linux".into() }];
-        let called = |name: &str| ImagePlaces {
+        let tagged = |name: &str| ImagePlaces {
             name: name.to_owned(),
             digest: IMAGE.to_owned(),
             platforms: platforms.clone(),
             ..ImagePlaces::default()
         };
-        places.set_tags(&id(1), vec![called("app:1"), called(&long)]);
-        assert_eq!(places.find_image_on_node(&id(1), "app:1"), None, "it does not have it");
+        locations.set_tags(&id(1), vec![tagged("app:1"), tagged(&long)]);
+        assert_eq!(locations.find_image_on_node(&id(1), "app:1"), None, "it does not have it");
         for node in [1, 2] {
-            places.set_images(&id(node), [IMAGE.to_owned()].into_iter());
+            locations.set_images(&id(node), [IMAGE.to_owned()].into_iter());
         }
-        assert_eq!(places.find_image_on_node(&id(1), "app:1"), Some((IMAGE, platforms.as_slice())));
-        assert_eq!(places.find_image_on_node(&id(1), &format!("other@{IMAGE}")), Some((IMAGE, platforms.as_slice())));
-        assert_eq!(places.find_image_on_node(&id(1), &long), None);
-        assert_eq!(places.find_image_on_node(&id(2), "app:1"), None);
-        assert_eq!(places.find_image_on_node(&id(2), &format!("app:1@{IMAGE}")), Some((IMAGE, [].as_slice())));
-        places.retain_nodes(|node| *node != id(1));
-        assert_eq!(places.find_image_on_node(&id(1), "app:1"), None);
+        assert_eq!(locations.find_image_on_node(&id(1), "app:1"), Some((IMAGE, platforms.as_slice())));
+        assert_eq!(
+            locations.find_image_on_node(&id(1), &format!("other@{IMAGE}")),
+            Some((IMAGE, platforms.as_slice()))
+        );
+        assert_eq!(locations.find_image_on_node(&id(1), &long), None);
+        assert_eq!(locations.find_image_on_node(&id(2), "app:1"), None);
+        assert_eq!(locations.find_image_on_node(&id(2), &format!("app:1@{IMAGE}")), Some((IMAGE, [].as_slice())));
+        locations.retain_nodes(|node| *node != id(1));
+        assert_eq!(locations.find_image_on_node(&id(1), "app:1"), None);
     }
 
     #[test]
-    fn an_image_that_was_loaded_is_found_before_its_node_tells_of_it() {
-        let (mut places, now) = (ImageLocations::default(), Instant::now());
-        places.record_download_start(&id(7), IMAGE, now);
-        places.set_images(&id(7), std::iter::empty());
-        assert_eq!(places.choose_sources(&id(1), IMAGE, |_| true, now), [id(7)]);
+    fn loaded_image_is_available_before_node_reports_it() {
+        let (mut locations, now) = (ImageLocations::default(), Instant::now());
+        locations.record_download_start(&id(7), IMAGE, now);
+        locations.set_images(&id(7), std::iter::empty());
+        assert_eq!(locations.choose_sources(&id(1), IMAGE, |_| true, now), [id(7)]);
     }
 }

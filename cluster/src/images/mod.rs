@@ -7,9 +7,9 @@
 //!
 //! Invariants:
 //! - **Image data never passes through the managers**: they only name the nodes to ask.
-//! - **A node gives an image only to nodes with a task that needs it**, and asks the leader who has one.
+//! - **A node serves an image only to nodes with a task that needs it**, which it checks with the leader.
 //! - Peers are not trusted: the receiver verifies digests, and falls back to the registry.
-//! - All of it may be lost at any time. It costs another request to a registry.
+//! - All of this state may be lost at any time, at the cost of another registry request.
 
 mod broker;
 mod exchange;

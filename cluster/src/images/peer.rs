@@ -27,7 +27,7 @@ pub(super) struct Peer {
     pub(super) channel: Channel,
     pub(super) clock: Arc<dyn Clock>,
     /// Idle timeout.
-    pub(super) patience: Duration,
+    pub(super) idle_timeout: Duration,
     /// Total bytes received for all blobs, which are multiplexed on one connection.
     pub(super) received: Arc<AtomicUsize>,
 }
@@ -35,12 +35,12 @@ pub(super) struct Peer {
 type Reading = (Peer, Streaming<LayerPart>);
 
 impl Peer {
-    async fn with_idle_timeout<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
-        let mut answer = pin!(answer);
+    async fn with_idle_timeout<T>(&self, response: impl Future<Output = Result<T, Status>>) -> io::Result<T> {
+        let mut response = pin!(response);
         loop {
             let before = self.received.load(Ordering::Relaxed);
-            if let Ok(answer) = self.clock.timeout(self.patience, answer.as_mut()).await {
-                return answer.map_err(|status| io::Error::other(transport::describe_status(&status)));
+            if let Ok(response) = self.clock.timeout(self.idle_timeout, response.as_mut()).await {
+                return response.map_err(|status| io::Error::other(transport::describe_status(&status)));
             }
             if self.received.load(Ordering::Relaxed) == before {
                 return Err(io::Error::new(
@@ -56,11 +56,11 @@ impl ImagePeer for Peer {
     fn part(&self, digest: &str) -> BoxStream<'static, io::Result<Bytes>> {
         let request = FetchLayerRequest { image: self.image.clone(), digest: digest.to_owned() };
         let (peer, mut client) = (self.clone(), LayersClient::new(self.channel.clone()));
-        let asking = async move {
+        let fetching = async move {
             let pieces = peer.with_idle_timeout(client.fetch(request)).await?.into_inner();
             Ok::<_, io::Error>(stream::try_unfold((peer, pieces), next_chunk))
         };
-        stream::once(asking).try_flatten().boxed()
+        stream::once(fetching).try_flatten().boxed()
     }
 }
 
@@ -78,17 +78,18 @@ mod tests {
     use crate::env::ManualClock;
 
     #[tokio::test]
-    async fn a_node_is_not_silent_while_it_sends_another_part() {
-        let (hands, patience) = (ManualClock::starting_at(1), Duration::from_secs(10));
+    async fn peer_idle_timeout_is_extended_by_data_for_another_blob() {
+        let (manual_clock, idle_timeout) = (ManualClock::starting_at(1), Duration::from_secs(10));
         let channel = Channel::from_static("http://node").connect_lazy();
-        let clock = Arc::new(hands.clone());
-        let peer = Peer { node: "n".into(), image: String::new(), channel, clock, patience, received: Arc::default() };
+        let clock = Arc::new(manual_clock.clone());
+        let peer =
+            Peer { node: "n".into(), image: String::new(), channel, clock, idle_timeout, received: Arc::default() };
         let mut waiting = Box::pin(peer.with_idle_timeout(std::future::pending::<Result<(), Status>>()));
         assert!((&mut waiting).now_or_never().is_none());
         peer.received.fetch_add(1, Ordering::Relaxed);
-        hands.advance(patience);
+        manual_clock.advance(idle_timeout);
         assert!((&mut waiting).now_or_never().is_none());
-        hands.advance(patience);
+        manual_clock.advance(idle_timeout);
         assert_eq!(waiting.await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

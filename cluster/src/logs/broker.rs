@@ -51,7 +51,7 @@ pub(crate) struct LogBroker {
 
 pub(super) struct Shared {
     pub(super) store: Arc<dyn Store>,
-    pub(super) surroundings: AgentEnv,
+    pub(super) env: AgentEnv,
     pub(super) stop: CancellationToken,
     streams: StreamTasks,
     nodes: Mutex<BTreeMap<NodeId, Listener>>,
@@ -64,13 +64,13 @@ pub(super) struct Shared {
 
 impl LogBroker {
     /// A broker over `store`, for as long as this manager leads (until `stop`).
-    pub(crate) fn new(store: Arc<dyn Store>, surroundings: AgentEnv, stop: CancellationToken) -> Self {
+    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, stop: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
                 stop,
-                streams: StreamTasks::new(surroundings.clock.clone()),
-                surroundings,
+                streams: StreamTasks::new(env.clock.clone()),
+                env,
                 nodes: Mutex::default(),
                 listeners: AtomicU64::default(),
                 readers: Mutex::default(),
@@ -137,7 +137,7 @@ impl LogBroker {
 
     /// Generates a request ID.
     pub(super) fn new_id(&self) -> String {
-        self.shared.surroundings.chance.id()
+        self.shared.env.chance.id()
     }
 
     /// The node's user-facing name.
@@ -152,7 +152,7 @@ impl LogBroker {
 
     /// The broker's clock.
     pub(super) fn clock(&self) -> &Arc<dyn Clock> {
-        &self.shared.surroundings.clock
+        &self.shared.env.clock
     }
 }
 
@@ -201,7 +201,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
         let view = self.shared.store.view();
         self.shared
             .lock_node_listeners()
-            .retain(|node, known| !known.sender.is_closed() || view.nodes().contains_key(node));
+            .retain(|node, existing| !existing.sender.is_closed() || view.nodes().contains_key(node));
         self.shared.lock_node_listeners().insert(caller.node_id, listener);
         let stop = self.shared.stop.clone();
         self.shared.streams.spawn(async move {
@@ -209,7 +209,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
                 () = sender.closed() => {}
                 () = cut.cancelled() => {}
                 () = stop.cancelled() => {
-                    // A stream that is full or gone ends anyway.
+                    // A stream that is full or closed ends anyway.
                     let _ = sender.try_send(Err(Status::aborted("this manager lost leadership")));
                 }
             }
@@ -226,7 +226,7 @@ impl api::log_broker_server::LogBroker for LogBroker {
         let mut unfinished = None;
         let outcome = self.relay_node_logs(&caller.node_id, &mut stream, &mut unfinished).await;
         if let Some(reader) = unfinished {
-            // It may be gone.
+            // The reader may have disconnected.
             let _ = reader.send(SubscriptionEvent::Broken).await;
         }
         outcome.map(|()| Response::new(PublishLogsResponse {}))
@@ -262,18 +262,19 @@ impl LogBroker {
         stream: &mut Streaming<PublishLogsMessage>,
         unfinished: &mut Option<mpsc::Sender<SubscriptionEvent>>,
     ) -> Result<(), Status> {
-        let gone = || Status::cancelled("the log reader has disconnected");
+        let disconnected = || Status::cancelled("the log reader has disconnected");
         loop {
             let message = tokio::select! {
                 () = self.shared.stop.cancelled() => return Err(Status::aborted("this manager lost leadership")),
-                () = wait_for_reader_closed(unfinished.as_ref()) => return Err(gone()),
+                () = wait_for_reader_closed(unfinished.as_ref()) => return Err(disconnected()),
                 message = stream.message() => message?,
             };
             let Some(message) = message else { return Ok(()) };
             let LogBatch { id: subscription, mut lines, end } = message.into();
             // An older release takes a tunnel request for a subscription without tasks: fail the waiting client.
             self.fail_unsupported_tunnel(node, &subscription);
-            let reader = self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(gone)?;
+            let reader =
+                self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(disconnected)?;
             unfinished.get_or_insert_with(|| reader.clone());
             // A node speaks for its own tasks only. Only the node knows its removed ones.
             let view = self.shared.store.view();
@@ -282,10 +283,10 @@ impl LogBroker {
             });
             lines.iter_mut().for_each(|line| line.node_id = node.clone());
             // An empty batch shows that a search makes progress.
-            reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| gone())?;
+            reader.send(SubscriptionEvent::Lines(lines)).await.map_err(|_| disconnected())?;
             if let Some(error) = end {
                 *unfinished = None;
-                reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| gone())?;
+                reader.send(SubscriptionEvent::Done(error)).await.map_err(|_| disconnected())?;
                 return Ok(());
             }
         }
@@ -306,7 +307,7 @@ mod tests {
         create(Task { id: id.into(), service_id: "s".into(), node_id: "n".into(), status, ..Task::default() })
     }
 
-    /// Somebody follows these tasks with `--tail 0`, and has all that there was; what their node is asked from then on.
+    /// A client follows these tasks with `--tail 0` and has caught up. Also returns the requests that their node receives from then on.
     async fn followed(mut tasks: Vec<StoreAction>) -> (LogBroker, Lines, Orders) {
         let store = Arc::new(MemoryStore::new());
         tasks.push(create(Service { id: "s".into(), ..Service::default() }));
@@ -319,7 +320,7 @@ mod tests {
             .insert("n".into(), Listener { sender, cut: CancellationToken::new(), number: 0 });
         let options = LogOptions { follow: true, tail: Some(0), ..LogOptions::default() };
         let lines = broker.service_logs("s", options, BTreeMap::new()).unwrap();
-        asked(&mut orders).await;
+        next_read_request(&mut orders).await;
         assert!(
             broker
                 .shared
@@ -330,8 +331,8 @@ mod tests {
         (broker, lines, orders)
     }
 
-    /// The tasks and the tail of the next order.
-    async fn asked(orders: &mut Orders) -> (Vec<TaskId>, Option<u64>) {
+    /// The tasks and the tail of the next request.
+    async fn next_read_request(orders: &mut Orders) -> (Vec<TaskId>, Option<u64>) {
         match BrokerRequest::from(orders.recv().await.unwrap().unwrap()) {
             BrokerRequest::Read { task_ids, options, .. } => (task_ids, options.tail),
             _ => (Vec::new(), None),
@@ -339,19 +340,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_does_not_run_yet_waits_for_the_end_of_no_other_log() {
+    async fn log_follow_subscribes_to_each_starting_task_separately() {
         let tasks = vec![task("a", TaskState::Running), task("b", TaskState::Starting), task("c", TaskState::Starting)];
         let (_broker, _lines, mut orders) = followed(tasks).await;
         for id in ["a", "b", "c"] {
-            assert_eq!(asked(&mut orders).await.0, [TaskId::from(id)]);
+            assert_eq!(next_read_request(&mut orders).await.0, [TaskId::from(id)]);
         }
     }
 
     #[tokio::test]
-    async fn a_task_that_comes_while_a_tail_is_followed_is_read_from_its_first_line() {
+    async fn task_created_during_log_follow_is_read_from_first_line() {
         let (broker, _lines, mut orders) = followed(vec![task("a", TaskState::Running)]).await;
-        assert_eq!(asked(&mut orders).await, (vec![TaskId::from("a")], Some(0)));
+        assert_eq!(next_read_request(&mut orders).await, (vec![TaskId::from("a")], Some(0)));
         broker.shared.store.propose(vec![task("b", TaskState::Failed)]).await.unwrap();
-        assert_eq!(asked(&mut orders).await, (vec![TaskId::from("b")], None));
+        assert_eq!(next_read_request(&mut orders).await, (vec![TaskId::from("b")], None));
     }
 }

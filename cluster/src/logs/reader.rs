@@ -40,14 +40,14 @@ const BATCH: usize = 512;
 /// An item of the log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LogOutput {
-    /// Some lines.
+    /// A batch of log lines.
     Lines(Vec<TaskLine>),
     /// Why lines are missing from here on.
     Notice(String),
 }
 
 type Output = mpsc::Sender<Result<LogOutput, Error>>;
-/// The output of a service.
+/// A service's log stream.
 pub(crate) type Lines = BoxStream<'static, Result<LogOutput, Error>>;
 
 /// An event on a subscription.
@@ -59,7 +59,7 @@ pub(super) enum SubscriptionEvent {
     Broken,
 }
 
-/// Tasks on one node whose output is being sent.
+/// A subscription to the logs of tasks on one node.
 struct Subscription {
     node: NodeId,
     listener: u64,
@@ -68,16 +68,16 @@ struct Subscription {
     early: Vec<TaskId>,
     /// The removed tasks whose remaining lines it reads.
     removed: Vec<TaskId>,
-    news: mpsc::Receiver<SubscriptionEvent>,
+    events: mpsc::Receiver<SubscriptionEvent>,
     /// Lines buffered until older lines from other subscriptions have been sent.
     waiting: VecDeque<TaskLine>,
     /// The subscription has ended.
-    over: bool,
+    has_ended: bool,
     /// Polls for which the reader has waited for this node.
     silent_polls: u32,
 }
 
-/// One reader.
+/// The state of one client's log stream.
 pub(super) struct Reader {
     shared: Arc<Shared>,
     target: LogTarget,
@@ -94,7 +94,7 @@ pub(super) struct Reader {
     /// Tasks that may have logged before the reader started: `tail` applies only to these.
     earlier: BTreeSet<TaskId>,
     /// Tasks that have been subscribed to.
-    asked: BTreeSet<TaskId>,
+    subscribed: BTreeSet<TaskId>,
     /// Tasks of a search that have not been followed to their end, and their nodes.
     unfinished: BTreeMap<TaskId, NodeId>,
     /// Until then, wait for a node that is not connected: it reconnects shortly after it or its manager has restarted.
@@ -104,7 +104,7 @@ pub(super) struct Reader {
     /// Tasks to subscribe to again at the next poll.
     early: Vec<TaskId>,
     /// When the next poll is due.
-    look_at: Instant,
+    next_poll_at: Instant,
     /// Open subscriptions by ID.
     open: BTreeMap<String, Subscription>,
     /// Time of the last line of each task.
@@ -117,11 +117,11 @@ pub(super) struct Reader {
 
 /// The next event from any subscription that has no buffered lines.
 async fn next_event(open: &mut BTreeMap<String, Subscription>) -> (String, SubscriptionEvent) {
-    // Cancel safe: what is received is returned at once.
+    // Cancel safe: a received event is returned immediately.
     poll_fn(|cx| {
-        for (id, open) in open.iter_mut().filter(|(_, open)| !open.over && open.waiting.is_empty()) {
-            if let Poll::Ready(news) = open.news.poll_recv(cx) {
-                return Poll::Ready((id.clone(), news.unwrap_or(SubscriptionEvent::Broken)));
+        for (id, open) in open.iter_mut().filter(|(_, open)| !open.has_ended && open.waiting.is_empty()) {
+            if let Poll::Ready(event) = open.events.poll_recv(cx) {
+                return Poll::Ready((id.clone(), event.unwrap_or(SubscriptionEvent::Broken)));
             }
         }
         Poll::Pending
@@ -141,7 +141,7 @@ impl Reader {
         last: BTreeMap<TaskId, i64>,
         search: Option<LogSearch>,
     ) -> Self {
-        let now = shared.surroundings.clock.instant();
+        let now = shared.env.clock.instant();
         let view = shared.store.view();
         let tasks = target.tasks(&view);
         let earlier =
@@ -170,11 +170,11 @@ impl Reader {
             patient_until: now + RECONNECT_TIMEOUT,
             awaits: false,
             early: Vec::new(),
-            look_at: now + POLL_INTERVAL,
+            next_poll_at: now + POLL_INTERVAL,
             target,
             options,
             live: false,
-            asked: BTreeSet::new(),
+            subscribed: BTreeSet::new(),
             open: BTreeMap::new(),
             last,
             missing: BTreeMap::new(),
@@ -195,8 +195,8 @@ impl Reader {
                 self.subscribe_new_tasks(&view);
             }
             drop(view);
-            if let Some(said) = self.take_output() {
-                if output.send(Ok(said)).await.is_err() {
+            if let Some(item) = self.take_output() {
+                if output.send(Ok(item)).await.is_err() {
                     break;
                 }
                 continue;
@@ -207,7 +207,7 @@ impl Reader {
             }
             if idle && !self.live {
                 self.live = true;
-                self.asked.clear();
+                self.subscribed.clear();
                 continue;
             }
             tokio::select! {
@@ -216,9 +216,9 @@ impl Reader {
                     break;
                 }
                 () = output.closed() => break,
-                (id, news) = next_event(&mut self.open) => self.handle_subscription_event(&id, news),
+                (id, event) = next_event(&mut self.open) => self.handle_subscription_event(&id, event),
                 changed = watch.changed(), if self.options.follow => if changed.is_err() { break },
-                () = self.shared.surroundings.clock.sleep(if self.awaits { FAST_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
+                () = self.shared.env.clock.sleep(if self.awaits { FAST_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
         }
         self.close_subscriptions();
@@ -235,7 +235,7 @@ impl Reader {
         }
         if !reasons.is_empty() {
             let reason = format!("incomplete log stream: {}", reasons.join("; "));
-            // The reader may have hung up.
+            // The client may have disconnected.
             let _ = output.send(Err(Error::new(ErrorKind::Unavailable, reason))).await;
         }
     }
@@ -250,7 +250,7 @@ impl Reader {
         for task in self.target.tasks(view).into_iter().filter(|task| !self.last.contains_key(&task.id)) {
             tasks.entry(task.node_id.clone()).or_default().push(task.id.clone());
         }
-        let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
+        let is_patient = self.shared.env.clock.instant() < self.patient_until;
         for node in std::mem::take(&mut self.unasked_nodes) {
             let is_up = view.nodes().get(&node).is_some_and(|node| !node.is_down());
             let listener = self.shared.lock_node_listeners().get(&node).cloned();
@@ -274,7 +274,7 @@ impl Reader {
         let followed: BTreeSet<_> = self.open.values().flat_map(|open| &open.task_ids).collect();
         let mut by_node: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
         for (id, node) in &self.unfinished {
-            // Without a last line, its new lines cannot be told from those that the client has declined.
+            // Without the time of a task's last line, its new lines cannot be distinguished from those that `--tail 0` excluded.
             let has_start = self.options.tail != Some(0) || self.last.contains_key(id) || !self.earlier.contains(id);
             if has_start && view.tasks().get(id).is_none() && !followed.contains(id) {
                 by_node.entry(node.clone()).or_default().push(id.clone());
@@ -305,24 +305,25 @@ impl Reader {
 
     /// Subscribes to tasks that have no subscription yet.
     fn subscribe_new_tasks(&mut self, view: &View) {
-        let mut wanted: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
+        let mut groups: BTreeMap<_, Vec<TaskId>> = BTreeMap::new();
         for task in self.target.tasks(view) {
-            if is_assigned(task) && !self.asked.contains(&task.id) {
-                // One that does not run yet is asked for again when its subscription ends, which another would keep open.
+            if is_assigned(task) && !self.subscribed.contains(&task.id) {
+                // A task that is not running yet is resubscribed when its subscription ends. Another task would keep a shared subscription
+                // open.
                 let is_alone = self.live && (task.state() < TaskState::Running || !self.earlier.contains(&task.id));
                 let key = (task.node_id.clone(), self.last.get(&task.id).copied(), is_alone.then(|| task.id.clone()));
-                wanted.entry(key).or_default().push(task.id.clone());
+                groups.entry(key).or_default().push(task.id.clone());
                 if self.search.is_some() {
                     self.unfinished.insert(task.id.clone(), task.node_id.clone());
                 }
             }
         }
-        let is_patient = self.shared.surroundings.clock.instant() < self.patient_until;
+        let is_patient = self.shared.env.clock.instant() < self.patient_until;
         self.awaits = false;
-        for ((node, last, _), task_ids) in wanted {
+        for ((node, last, _), task_ids) in groups {
             let listener = self.shared.lock_node_listeners().get(&node).cloned();
             if listener.is_some_and(|listener| self.subscribe_to_node(view, &node, &listener, last, &task_ids)) {
-                self.asked.extend(task_ids);
+                self.subscribed.extend(task_ids);
                 continue;
             }
             if is_patient && view.nodes().get(&node).is_some_and(|node| !node.is_down()) {
@@ -331,7 +332,7 @@ impl Reader {
             }
             self.record_missing_node_logs(&node, "is not available");
             if !self.live {
-                self.asked.extend(task_ids);
+                self.subscribed.extend(task_ids);
             }
         }
     }
@@ -369,9 +370,9 @@ impl Reader {
         options: LogOptions,
         search: Option<LogSearch>,
     ) -> Option<&mut Subscription> {
-        let id = self.shared.surroundings.chance.id();
+        let id = self.shared.env.chance.id();
         let order = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options, search };
-        let (sender, news) = mpsc::channel(DEPTH);
+        let (sender, events) = mpsc::channel(DEPTH);
         self.shared.lock_subscription_readers().insert(id.clone(), sender);
         if listener.sender.try_send(Ok(order.into())).is_err() {
             self.shared.lock_subscription_readers().remove(&id);
@@ -386,9 +387,9 @@ impl Reader {
             listener: listener.number,
             early: task_ids.iter().filter(is_early).cloned().collect(),
             task_ids: task_ids.to_vec(),
-            news,
+            events,
             waiting: VecDeque::new(),
-            over: false,
+            has_ended: false,
             silent_polls: 0,
             removed: Vec::new(),
         };
@@ -415,7 +416,7 @@ impl Reader {
         }
         let mut lines = Vec::new();
         while lines.len() < BATCH {
-            self.open.retain(|_, open| !open.over || !open.waiting.is_empty());
+            self.open.retain(|_, open| !open.has_ended || !open.waiting.is_empty());
             if !self.live && (self.awaits || self.open.values().any(|open| open.waiting.is_empty())) {
                 break;
             }
@@ -427,9 +428,9 @@ impl Reader {
         (!lines.is_empty()).then_some(LogOutput::Lines(lines))
     }
 
-    fn handle_subscription_event(&mut self, id: &str, news: SubscriptionEvent) {
+    fn handle_subscription_event(&mut self, id: &str, event: SubscriptionEvent) {
         let Some(open) = self.open.get_mut(id) else { return };
-        match news {
+        match event {
             SubscriptionEvent::Lines(mut lines) => {
                 open.silent_polls = 0;
                 self.is_found |= !lines.is_empty();
@@ -446,7 +447,7 @@ impl Reader {
                 self.queue_lines(id, lines);
             }
             SubscriptionEvent::Done(error) => {
-                open.over = true;
+                open.has_ended = true;
                 let node = open.node.clone();
                 if self.live {
                     // The node may have found no container of a task that was early, or has been removed since.
@@ -486,18 +487,18 @@ impl Reader {
 
     /// Periodically checks that subscribed nodes are still connected, and retries tasks that were not running yet.
     fn poll_subscriptions(&mut self) {
-        let now = self.shared.surroundings.clock.instant();
-        if now < self.look_at {
+        let now = self.shared.env.clock.instant();
+        if now < self.next_poll_at {
             return;
         }
-        self.look_at = now + POLL_INTERVAL;
+        self.next_poll_at = now + POLL_INTERVAL;
         for id in std::mem::take(&mut self.early) {
-            self.asked.remove(&id);
+            self.subscribed.remove(&id);
         }
         if self.search.is_some() && !self.live {
             let (view, mut silent) = (self.shared.store.view(), Vec::new());
             for (id, open) in
-                self.open.iter_mut().filter(|(_, it)| !it.over && it.waiting.is_empty() && it.news.is_empty())
+                self.open.iter_mut().filter(|(_, it)| !it.has_ended && it.waiting.is_empty() && it.events.is_empty())
             {
                 open.silent_polls += 1;
                 let is_down = view.nodes().get(&open.node).is_none_or(|node| node.is_down());
@@ -513,7 +514,7 @@ impl Reader {
             let listens = |open: &Subscription| {
                 nodes.get(&open.node).is_some_and(|l| l.number == open.listener && !l.sender.is_closed())
             };
-            self.open.iter().filter(|(_, open)| !open.over && !listens(open)).map(|(id, _)| id.clone()).collect()
+            self.open.iter().filter(|(_, open)| !open.has_ended && !listens(open)).map(|(id, _)| id.clone()).collect()
         };
         for id in lost {
             self.end_lost_subscription(&id, "is not available");
@@ -524,18 +525,18 @@ impl Reader {
     fn end_lost_subscription(&mut self, subscription: &str, reason: &str) {
         self.shared.lock_subscription_readers().remove(subscription);
         let Some(open) = self.open.get_mut(subscription) else { return };
-        open.over = true;
+        open.has_ended = true;
         let (node, task_ids) = (open.node.clone(), std::mem::take(&mut open.task_ids));
         if self.live {
-            self.asked.retain(|id| !task_ids.contains(id));
-            self.patient_until = self.shared.surroundings.clock.instant() + RECONNECT_TIMEOUT;
+            self.subscribed.retain(|id| !task_ids.contains(id));
+            self.patient_until = self.shared.env.clock.instant() + RECONNECT_TIMEOUT;
         } else {
             self.record_missing_node_logs(&node, reason);
         }
     }
 
     fn close_subscriptions(&self) {
-        for (id, open) in self.open.iter().filter(|(_, open)| !open.over) {
+        for (id, open) in self.open.iter().filter(|(_, open)| !open.has_ended) {
             self.close_subscription(id, &open.node);
         }
     }

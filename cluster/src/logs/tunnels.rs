@@ -26,13 +26,13 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LEADER_CHANGED: &str = "the swarm has another leader now: run the command again";
 
-/// What one side of a tunnel sends.
+/// The stream of messages from one side of a tunnel.
 pub(crate) type Parts = BoxStream<'static, Result<TunnelPart, Status>>;
 
 /// A client waiting for the node to call back.
 pub(super) struct PendingTunnel {
     node: NodeId,
-    /// What the client sends.
+    /// The messages from the client.
     parts: Parts,
     called: oneshot::Sender<Parts>,
 }
@@ -67,12 +67,12 @@ impl LogBroker {
         let orders =
             self.clock().timeout(RECONNECT_TIMEOUT, self.wait_for_node_listener(node)).await.map_err(|_| away())?;
         let (called, call) = oneshot::channel();
-        let place = PendingTunnelGuard { broker: self, id: self.new_id() };
+        let guard = PendingTunnelGuard { broker: self, id: self.new_id() };
         let stop = self.stop_token();
         let waiting =
             PendingTunnel { node: node.clone(), parts: stream_until_leadership_lost(parts, stop.clone()), called };
-        self.pending_tunnels().insert(place.id.clone(), waiting);
-        let order = BrokerRequest::Tunnel { id: place.id.clone(), task_id, end };
+        self.pending_tunnels().insert(guard.id.clone(), waiting);
+        let order = BrokerRequest::Tunnel { id: guard.id.clone(), task_id, end };
         orders.try_send(Ok(order.into())).map_err(|_| away())?;
         // Cancel safe: a caller that drops this has abandoned the tunnel.
         tokio::select! {
@@ -80,7 +80,7 @@ impl LogBroker {
             () = orders.closed() => Err(away()),
             call = call => match call {
                 Ok(answers) => {
-                    // It never says why itself.
+                    // The node's stream error never gives a reason.
                     let broke_off = unavailable(format!("node {name} broke off"));
                     let lost = move |_: Status| Status::from(broke_off.clone());
                     Ok(stream_until_leadership_lost(answers.map_err(lost).boxed(), stop.clone()))
@@ -113,15 +113,15 @@ impl LogBroker {
         let Some(Part::Serves(id)) = parts.message().await?.and_then(|first| first.part) else {
             return Err(Status::invalid_argument("the tunnel request has no ID"));
         };
-        let gone = || Status::cancelled("the tunnel's client has disconnected");
+        let disconnected = || Status::cancelled("the tunnel's client has disconnected");
         let mut waiting = self.pending_tunnels();
-        // A node speaks for its own tasks only.
+        // A node may accept tunnels only for its own tasks.
         if waiting.get(&id).is_none_or(|client| client.node != *node) {
-            return Err(gone());
+            return Err(disconnected());
         }
-        let client = waiting.remove(&id).ok_or_else(gone)?;
+        let client = waiting.remove(&id).ok_or_else(disconnected)?;
         drop(waiting);
-        client.called.send(parts.boxed()).map_err(|_| gone())?;
+        client.called.send(parts.boxed()).map_err(|_| disconnected())?;
         Ok(client.parts)
     }
 

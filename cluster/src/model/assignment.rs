@@ -117,11 +117,12 @@ pub struct NetworkTables {
     pub networks: Vec<AssignedNetwork>,
     /// All addresses on those networks. Unchanged entries are shared with the previous tables.
     pub endpoints: KeyedSet<NetworkEndpoint>,
-    /// The services on those networks, shared likewise.
+    /// The services on those networks. Unchanged entries are shared with the previous tables.
     pub services: KeyedSet<NetworkService>,
 }
 
-/// One entry. Shared: the leader sends most of them to many nodes, and remembers for each what it sent.
+/// One object assigned to a node. Objects are shared, because the leader sends most of them to many nodes and remembers what it sent to
+/// each.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Assignment {
     /// A task to run.
@@ -141,15 +142,15 @@ pub(crate) enum Assignment {
 /// Identifies an assignment within a node's set. Network state sorts before workloads.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AssignmentKey {
-    /// By id.
+    /// A network, by ID.
     Network(NetworkId),
-    /// By network and service.
+    /// A service, by network ID and service ID.
     Service(NetworkId, ServiceId),
-    /// By network and address.
+    /// An endpoint, by network ID and address.
     Endpoint(NetworkId, String),
-    /// By id.
+    /// A task, by ID.
     Task(TaskId),
-    /// By id and version.
+    /// A secret or config, by ID and version.
     Blob(BlobId, u64),
     /// By [`Entry::key`].
     Proxy(String),
@@ -178,7 +179,7 @@ impl Assignment {
             (Self::Endpoint(one), Self::Endpoint(other)) => Arc::ptr_eq(one, other) || one == other,
             (Self::Service(one), Self::Service(other)) => Arc::ptr_eq(one, other) || one == other,
             (Self::Proxy(one), Self::Proxy(other)) => Arc::ptr_eq(one, other) || one == other,
-            // A version never changes.
+            // A version of a secret or config is immutable.
             (Self::Blob(one), Self::Blob(other)) => (&one.id, one.number) == (&other.id, other.number),
             _ => false,
         }
@@ -214,7 +215,7 @@ pub(crate) struct Batch {
     pub complete: bool,
     /// For an incremental batch, the set that it applies to.
     pub applies_to: String,
-    /// The set that results.
+    /// Identifies the assignment set after these changes.
     pub results_in: String,
     /// The assignment changes.
     pub changes: Vec<Change>,

@@ -13,7 +13,7 @@ pub struct Attachment {
     pub network_id: NetworkId,
     /// The container's node.
     pub node_id: NodeId,
-    /// The container.
+    /// The container ID.
     pub container_id: String,
     /// The container name.
     pub container_name: String,
@@ -22,14 +22,14 @@ pub struct Attachment {
     /// The allocated address with prefix length. Before allocation, the requested address (if any) without prefix
     /// length.
     pub address: String,
-    /// Why no address could be given ("" when one could or none was tried yet).
+    /// Why address allocation failed; "" if it succeeded or has not been tried yet.
     pub allocation_error: String,
     /// The container is not running: it keeps its address, but no name resolves to it.
     pub resting: bool,
 }
 
 impl Attachment {
-    /// Whether it has its address.
+    /// Whether an address has been allocated.
     pub(crate) fn is_allocated(&self) -> bool {
         self.address.contains('/')
     }

@@ -73,8 +73,8 @@ impl Service {
     /// The replica count after autoscaling, given the count in the spec.
     pub fn effective_replicas(&self, replicas: u64) -> u64 {
         let Some(limits) = &self.spec.autoscale else { return replicas };
-        let wanted = self.autoscale.map_or(replicas, |status| status.replicas);
-        wanted.min(limits.max_replicas).max(limits.min_replicas)
+        let desired = self.autoscale.map_or(replicas, |status| status.replicas);
+        desired.min(limits.max_replicas).max(limits.min_replicas)
     }
 
     /// The autoscale status after `running` tasks had this load; `None` if it is unchanged. `replicas` is the count in
@@ -90,25 +90,25 @@ impl Service {
         let now = self.effective_replicas(replicas);
         let before = self.autoscale.unwrap_or(AutoscaleStatus { replicas: now, ..AutoscaleStatus::default() });
         let mut status = AutoscaleStatus { replicas: now, ..before };
-        // A clock that was ahead may have written them down.
+        // These timestamps may come from a clock that was ahead.
         status.changed_at_ns = status.changed_at_ns.min(now_ns);
         status.fewer_since_ns = status.fewer_since_ns.min(now_ns);
-        let wanted = match replicas_for_load(limits, load, running) {
-            // Those that are left have too much to do: none is spare of those that are missing.
-            more if more > running => replicas_for_load(limits, load, running.min(now)).max(now),
-            // One that runs beside the one that it replaces is no reason for another.
+        let desired = match replicas_for_load(limits, load, running) {
+            // The running tasks are overloaded, so do not scale down just because other replicas are missing.
+            needed if needed > running => replicas_for_load(limits, load, running.min(now)).max(now),
+            // A task that overlaps with the task that it replaces must not cause a scale-up.
             enough => enough.min(now),
         };
-        // Twice as many at most: what is new says little about its load.
-        let wanted = wanted.min(now.saturating_mul(2).max(1));
-        let wanted = wanted.min(limits.max_replicas).max(limits.min_replicas);
-        if wanted >= now {
+        // At most double the replicas, because the load of new tasks is not yet representative.
+        let desired = desired.min(now.saturating_mul(2).max(1));
+        let desired = desired.min(limits.max_replicas).max(limits.min_replicas);
+        if desired >= now {
             (status.fewer_since_ns, status.fewer_replicas) = (0, 0);
-            if wanted > now && now_ns >= before.changed_at_ns.saturating_add(UP_PAUSE_NS) {
-                (status.replicas, status.changed_at_ns) = (wanted, now_ns);
+            if desired > now && now_ns >= before.changed_at_ns.saturating_add(UP_PAUSE_NS) {
+                (status.replicas, status.changed_at_ns) = (desired, now_ns);
             }
         } else {
-            status.fewer_replicas = status.fewer_replicas.max(wanted);
+            status.fewer_replicas = status.fewer_replicas.max(desired);
             if status.fewer_since_ns == 0 {
                 status.fewer_since_ns = now_ns;
             } else if now_ns >= status.fewer_since_ns.saturating_add(DOWN_AFTER_NS) {
@@ -117,9 +117,9 @@ impl Service {
             }
         }
         let is_far = |old: u32, new: u32| old.abs_diff(new) >= MIN_CHANGE_PERCENT;
-        let is_news =
+        let load_changed =
             is_far(before.cpu_percent, load.cpu_percent) || is_far(before.memory_percent, load.memory_percent);
-        if status == before && !is_news && self.autoscale.is_some() {
+        if status == before && !load_changed && self.autoscale.is_some() {
             return None;
         }
         (status.cpu_percent, status.memory_percent) = (load.cpu_percent, load.memory_percent);
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::model::{Mode, ServiceSpec};
 
-    /// A service under a load for some seconds, looked at every 15; returns how many tasks it has then.
+    /// Applies a CPU load for `seconds`, sampled every 15 seconds, and returns the resulting replica count.
     fn under(service: &mut Service, clock: &mut i64, cpu_percent: u32, seconds: i64) -> u64 {
         for _ in 0..seconds / 15 {
             *clock += 15 * SECOND_NS;
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn load_brings_tasks_quickly_and_takes_them_slowly() {
+    fn autoscaler_scales_up_quickly_and_down_slowly() {
         let (mut service, mut clock) = (service(), 1_000 * SECOND_NS);
         assert_eq!(under(&mut service, &mut clock, 75, 60), 2, "near enough");
         assert_eq!(under(&mut service, &mut clock, 140, 15), 4, "at once");
@@ -163,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn of_memory_and_processors_that_counts_which_calls_for_more() {
+    fn autoscaler_uses_the_higher_of_cpu_and_memory_demand() {
         let limits = Autoscale { min_replicas: 1, max_replicas: 10, cpu_percent: 50, memory_percent: 20 };
         let tasks = |cpu_percent, memory_percent| replicas_for_load(&limits, Load { cpu_percent, memory_percent }, 2);
         assert_eq!([tasks(10, 60), tasks(100, 10), tasks(10, 10)], [6, 4, 1]);
     }
 
     #[test]
-    fn a_load_that_stays_is_no_news() {
+    fn autoscale_status_ignores_small_load_changes() {
         let (mut service, mut clock) = (service(), 1_000 * SECOND_NS);
         under(&mut service, &mut clock, 70, 15);
         assert_eq!(service.next_autoscale_status(2, Load { cpu_percent: 72, memory_percent: 0 }, 2, clock), None);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_is_a_part_of_what_a_task_may_use() {
+    fn autoscale_load_is_percent_of_task_reservation_or_limit() {
         let mut task = Task::default();
         assert_eq!(Load::from_usage(&task, 500_000_000, 1 << 20), Load { cpu_percent: 50, memory_percent: 0 });
         task.spec.resources.reservations.nano_cpus = 250_000_000;
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(Load::average(&[]), None);
     }
 
-    /// How many tasks a service has that had `replicas`, after `running` have had this load for long.
+    /// The replica count of a service that had `replicas`, after `running` tasks have sustained this load.
     fn after(replicas: u64, running: u64, cpu_percent: u32) -> u64 {
         let mut service = service();
         for now_ns in [DOWN_AFTER_NS, 2 * DOWN_AFTER_NS] {
@@ -200,18 +200,18 @@ mod tests {
     }
 
     #[test]
-    fn a_task_beside_the_one_that_it_replaces_calls_for_no_other() {
+    fn autoscaler_does_not_scale_up_for_overlapping_replacement_task() {
         assert_eq!([50, 70].map(|load| after(2, 3, load)), [2, 2]);
         assert!(after(2, 3, 140) > 2);
     }
 
     #[test]
-    fn no_task_is_given_up_while_those_that_are_left_have_too_much_to_do() {
+    fn autoscaler_does_not_scale_down_while_remaining_tasks_are_overloaded() {
         assert_eq!([100, 35].map(|load| after(10, 4, load)), [10, 2]);
     }
 
     #[test]
-    fn the_status_keeps_within_limits_that_were_changed() {
+    fn autoscale_status_is_clamped_to_changed_replica_limits() {
         let status = AutoscaleStatus { replicas: 20, cpu_percent: 70, ..AutoscaleStatus::default() };
         let service = Service { autoscale: Some(status), ..service() };
         let status = service.next_autoscale_status(2, Load { cpu_percent: 70, memory_percent: 0 }, 10, SECOND_NS);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_clock_that_was_set_back() {
+    fn autoscaler_keeps_scaling_after_clock_is_set_back() {
         let (mut service, mut clock) = (service(), 10_000 * SECOND_NS);
         assert_eq!(under(&mut service, &mut clock, 140, 15), 4);
         clock -= 3600 * SECOND_NS;

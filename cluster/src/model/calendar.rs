@@ -49,7 +49,7 @@ impl Calendar {
     /// # Errors
     /// [`CalendarError`].
     pub(crate) fn new(schedule: &Schedule) -> Result<Self, CalendarError> {
-        // Lists count as fixed times, too: twice a day is as daily as once.
+        // A list of hours also counts as fixed times, so a twice-daily schedule behaves like a daily one.
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed)
@@ -134,7 +134,7 @@ mod tests {
         Calendar::new(&Schedule { cron: cron.into(), time_zone: time_zone.into(), ..Schedule::default() })
     }
 
-    /// The next times after `from`, each as the zone shows it.
+    /// The next `count` run times after `from`, formatted in the time zone.
     fn next(cron: &str, from: &str, count: usize) -> Vec<String> {
         let calendar = calendar(cron, "Europe/Berlin").unwrap();
         let mut time = i64::try_from(from.parse::<Timestamp>().unwrap().as_nanosecond()).unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_is_left_out_is_due_when_the_clocks_are_set() {
+    fn cron_time_skipped_by_dst_runs_at_the_transition() {
         let days = ["2026-03-28 02:30 CET", "2026-03-29 03:00 CEST", "2026-03-30 02:30 CEST"];
         assert_eq!(next("30 2 * * *", "2026-03-27T12:00:00Z", 3), days);
         let twice = ["2026-03-29 03:00 CEST", "2026-03-29 14:30 CEST", "2026-03-30 02:30 CEST"];
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_comes_twice_is_due_once_and_hours_are_not_left_out() {
+    fn cron_in_repeated_dst_hour_runs_daily_jobs_once_and_hourly_jobs_twice() {
         let days = ["2026-10-24 02:30 CEST", "2026-10-25 02:30 CEST", "2026-10-26 02:30 CET"];
         assert_eq!(next("30 2 * * *", "2026-10-23T12:00:00Z", 3), days);
         let hours = ["2026-10-25 01:00 CEST", "2026-10-25 02:00 CEST", "2026-10-25 02:00 CET", "2026-10-25 03:00 CET"];
@@ -164,8 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused_with_a_way_out() {
-        for (cron, zone, words) in [
+    fn invalid_cron_schedule_or_time_zone_is_rejected_with_a_hint() {
+        for (cron, zone, message) in [
             ("0 3 * *", "", "invalid schedule \"0 3 * *\""),
             ("0 0 3 * * *", "", "minute, hour, day of month, month and day of week"),
             ("61 3 * * *", "", "invalid schedule"),
@@ -175,7 +175,7 @@ mod tests {
             ("0 3 * * *", "../../../etc/passwd", "unknown time zone"),
         ] {
             let refused = calendar(cron, zone).unwrap_err().to_string();
-            assert!(refused.contains(words), "{refused}");
+            assert!(refused.contains(message), "{refused}");
         }
         for cron in ["@daily", "*/15 8-18 * * MON-FRI", "0 0 29 2 *"] {
             assert!(calendar(cron, "UTC").is_ok(), "{cron}");

@@ -74,7 +74,7 @@ impl Cluster {
         self.spec.task_history_limit.unwrap_or(HISTORY_DEFAULT)
     }
 
-    /// How nodes are chosen.
+    /// The scheduler's strategy for choosing nodes.
     pub(crate) fn placement_strategy(&self) -> PlacementStrategy {
         self.spec.placement_strategy()
     }

@@ -1,8 +1,8 @@
-//! Placement constraints: what must be true of a node, or of the services that it has tasks of. Values compare without
-//! case, and `*` stands for anything.
+//! Placement constraints: conditions on a node, or on the services that have tasks on it. Values are compared case-insensitively, and `*`
+//! is a wildcard.
 //!
-//! `KEY==VALUE`, `KEY!=VALUE`, `KEY in (VALUE, …)`, `KEY notin (VALUE, …)`, and for labels that are numbers `KEY>=NUMBER`
-//! and the like.
+//! The forms are `KEY==VALUE`, `KEY!=VALUE`, `KEY in (VALUE, …)`, `KEY notin (VALUE, …)`, and comparisons such as `KEY>=NUMBER` for numeric
+//! labels.
 
 use std::net::IpAddr;
 
@@ -32,7 +32,7 @@ pub enum ConstraintError {
              number"
     )]
     Number(String),
-    /// Neither an address nor a network.
+    /// The value is neither an IP address nor a subnet.
     #[error("invalid constraint '{0}': node.ip must be compared with an address or a network, as in 10.1.0.0/16")]
     Address(String),
 }
@@ -86,7 +86,7 @@ enum ConstraintPredicate {
     Never,
 }
 
-/// One constraint.
+/// A parsed placement constraint.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Constraint {
     text: String,
@@ -123,7 +123,7 @@ fn parse_constraint(text: &str) -> Result<Constraint, ConstraintError> {
         return Err(ConstraintError::Address(text.into()));
     }
     let test = match comparison {
-        Comparison::Is(wanted) | Comparison::In(wanted) => ConstraintPredicate::OneOf(wanted, values),
+        Comparison::Is(must_match) | Comparison::In(must_match) => ConstraintPredicate::OneOf(must_match, values),
         _ => {
             let number = value.parse().ok().filter(|number: &f64| number.is_finite());
             let number = number.filter(|_| matches!(key, Key::Label(_) | Key::EngineLabel(_)));
@@ -141,13 +141,13 @@ fn split_at_operator(text: &str) -> Option<(&str, Comparison, &str)> {
         return found.map(|(comparison, value)| (key.trim(), comparison, value.trim()));
     }
     let (key, rest) = text.trim().split_once(char::is_whitespace)?;
-    let (word, list) = rest.split_once('(')?;
-    let wanted = match word.trim() {
+    let (keyword, list) = rest.split_once('(')?;
+    let must_match = match keyword.trim() {
         "in" => true,
         "notin" | "not in" => false,
         _ => return None,
     };
-    Some((key, Comparison::In(wanted), list.strip_suffix(')')?))
+    Some((key, Comparison::In(must_match), list.strip_suffix(')')?))
 }
 
 fn parse_key(key: &str) -> Option<Key> {
@@ -199,7 +199,7 @@ fn matches_glob(pattern: &str, text: &str) -> bool {
 }
 
 impl Constraint {
-    /// As the user wrote it.
+    /// The constraint as the user wrote it.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
@@ -219,8 +219,8 @@ impl Constraint {
                 })
             }
             ConstraintPredicate::OneOf(..) if self.key == Key::Service => true,
-            ConstraintPredicate::OneOf(wanted, values) => {
-                values.iter().any(|value| self.matches_value(node, value)) == *wanted
+            ConstraintPredicate::OneOf(must_match, values) => {
+                values.iter().any(|value| self.matches_value(node, value)) == *must_match
             }
         }
     }
@@ -263,8 +263,8 @@ impl Constraint {
     /// (false).
     pub(crate) fn service_affinity(&self, service: &Service) -> Option<(bool, bool)> {
         match &self.test {
-            ConstraintPredicate::OneOf(wanted, names) if self.key == Key::Service => {
-                Some((names.iter().any(|name| matches_service(service, name)), *wanted))
+            ConstraintPredicate::OneOf(must_match, names) if self.key == Key::Service => {
+                Some((names.iter().any(|name| matches_service(service, name)), *must_match))
             }
             _ => None,
         }
@@ -287,7 +287,7 @@ pub fn check_spread(spread: &[String]) -> Result<(), SpreadError> {
     }
 }
 
-/// The node's value for a descriptor to spread over (`node.labels.zone`); `None` if it is no such descriptor.
+/// The node's value for a spread descriptor such as `node.labels.zone`; `None` if the descriptor is not supported.
 pub(crate) fn node_spread_attribute<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
     Some(match parse_key(descriptor)? {
         Key::Id => &node.id,
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn values_compare_without_case_and_unknown_counts_as_empty() {
+    fn constraints_ignore_case_and_treat_missing_values_as_empty() {
         for text in [
             "node.id==ABC",
             "node.hostname == host1",
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_lists_and_numbers() {
+    fn constraints_match_globs_lists_and_numeric_comparisons() {
         for text in [
             "node.hostname==ho*1",
             "node.hostname==*",
@@ -387,13 +387,13 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_release_accepted_is_met_by_nobody() {
+    fn invalid_stored_constraint_matches_no_node() {
         let rules = parse_stored_constraints(&["node.ip==nonsense".to_owned()]);
         assert!(rules.len() == 1 && !rules[0].matches(&node()));
     }
 
     #[test]
-    fn nonsense_is_refused_by_name() {
+    fn malformed_constraint_is_rejected_with_the_reason() {
         let refused = |text: &str| parse(&[text.to_owned()]).unwrap_err().to_string();
         assert!(refused("node.id=x").starts_with("invalid constraint 'node.id=x': use KEY==VALUE"));
         assert!(refused("node.shoe==x").contains("the key must be node.id"));

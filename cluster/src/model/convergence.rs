@@ -66,7 +66,7 @@ impl<'a> ServiceTasks<'a> {
                 slots.insert(task.task_slot(), (task, node));
             }
         }
-        // A global job does without a node that it has lost.
+        // A global job does not wait for a node that has become unavailable.
         slots.retain(|_, (task, node)| {
             task.slot > 0 || node.is_some_and(Node::may_take_tasks) || task.is_desired_to_run() || task.has_exited()
         });
@@ -113,7 +113,7 @@ impl<'a> ServiceTasks<'a> {
             && task.spec == self.service.spec.task
     }
 
-    /// What is wrong with a service that will not change any more, with the task that shows it.
+    /// The failure of a service that will make no further progress, with the task that shows it.
     pub fn final_failure(&self) -> Option<(String, Option<&'a Task>)> {
         if self.are_all_outdated() {
             return Some(("no task is updated until its node takes tasks again: see `skep node ls`".into(), None));

@@ -3,7 +3,7 @@
 use super::{NodeId, ServiceId, TaskId, TunnelEnd};
 use crate::api::{LogOrigin, LogSearch};
 
-/// Where a container wrote a line.
+/// The stream to which a container wrote a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogStream {
     /// Standard output.
@@ -38,14 +38,14 @@ pub(crate) struct TaskLine {
     pub origin: Option<LogOrigin>,
 }
 
-/// What part of a container's output is asked for.
+/// Selects the part of a container's log to read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogOptions {
     /// Keep streaming new output until the container exits.
     pub follow: bool,
     /// Number of lines from the end; `None` for all.
     pub tail: Option<u64>,
-    /// Nothing before this time (ns since the epoch); 0 for all.
+    /// Omit lines before this time (ns since the epoch); 0 for all lines.
     pub since_ns: i64,
     /// Include standard output.
     pub stdout: bool,
@@ -88,7 +88,7 @@ pub(crate) enum BrokerRequest {
 pub(crate) struct LogBatch {
     /// The request ID.
     pub id: String,
-    /// Some lines.
+    /// The log lines of this batch.
     pub lines: Vec<TaskLine>,
     /// Set on the final batch: "" on success, otherwise why some logs could not be read.
     pub end: Option<String>,

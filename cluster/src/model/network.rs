@@ -22,7 +22,7 @@ pub struct NetworkSpec {
     pub attachable: bool,
     /// Whether this is the ingress (routing mesh) network.
     pub ingress: bool,
-    /// The subnets asked for.
+    /// The requested subnets.
     pub ipam: Vec<IpamConfig>,
     /// For a node-local driver, the network on each node from which the configuration is taken.
     pub config_from: String,
@@ -39,7 +39,7 @@ pub struct Network {
     pub meta: Meta,
     /// The desired configuration.
     pub spec: NetworkSpec,
-    /// The subnets that the allocator gave.
+    /// The allocated subnets.
     pub ipam: Vec<IpamConfig>,
     /// The allocated VXLAN ID; 0 until allocated.
     pub vni: u32,

@@ -25,7 +25,7 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The reason for the state.
     pub message: String,
-    /// Address from which it reached the manager; empty if it never did.
+    /// The address from which the node connected to the manager; empty if it never did.
     pub addr: String,
     /// When this state began, nanoseconds since the epoch (leader's clock).
     pub since_ns: i64,
@@ -51,13 +51,13 @@ pub struct Node {
     pub spec: NodeSpec,
     /// Its self-description; `None` before it first registered.
     pub description: Option<NodeDescription>,
-    /// Whether it is alive.
+    /// The node's liveness status.
     pub status: NodeStatus,
     /// The role that its certificate grants now.
     pub role: NodeRole,
     /// Set if the node is a Raft member.
     pub manager_status: Option<ManagerStatus>,
-    /// Its load balancer's addresses.
+    /// The addresses of the node's load balancer.
     pub attachments: Vec<NodeAttachment>,
     /// Address (no port) to which the other nodes send VXLAN.
     pub data_path_addr: String,
@@ -91,9 +91,9 @@ impl Node {
 
     /// The status message of a live node that reports why it is unready. Sanitized and truncated, since every manager
     /// stores it and terminals print it.
-    pub(crate) fn disk_error_message(disk_trouble: &str) -> String {
-        let told: String = disk_trouble.chars().filter(|letter| !letter.is_control()).take(400).collect();
-        if told.is_empty() { told } else { format!("{}{told}", Self::UNREADY_PREFIX) }
+    pub(crate) fn disk_error_message(disk_error: &str) -> String {
+        let sanitized: String = disk_error.chars().filter(|letter| !letter.is_control()).take(400).collect();
+        if sanitized.is_empty() { sanitized } else { format!("{}{sanitized}", Self::UNREADY_PREFIX) }
     }
 
     /// Whether the node cannot write or cannot change its networks. Running tasks may continue, but none can start.
@@ -132,7 +132,7 @@ impl Node {
             && !self.is_unready()
     }
 
-    /// Whether the tasks that are there may stay.
+    /// Whether existing tasks may stay on this node.
     pub fn may_keep_tasks(&self) -> bool {
         !self.is_down() && self.spec.availability != NodeAvailability::Drain
     }
@@ -157,14 +157,14 @@ impl Node {
         self.description.as_ref()?.platform.as_ref()
     }
 
-    /// Whether its machine has a device of this name.
+    /// Whether the node's host has a device of this name.
     pub(crate) fn has_device(&self, name: &str) -> bool {
         self.description.as_ref().is_some_and(|description| description.devices.iter().any(|device| device == name))
     }
 
     /// Whether `report` equals the stored network report.
     pub(crate) fn has_same_network_report(&self, report: &NetworkReport) -> bool {
-        self.network_report.as_ref().map_or(*report == NetworkReport::default(), |known| known == report)
+        self.network_report.as_ref().map_or(*report == NetworkReport::default(), |stored| stored == report)
     }
 
     /// Whether a host process listens on this port for external clients. The node excludes such ports from the routing
@@ -179,7 +179,7 @@ impl Node {
         self.network_report.as_ref().is_some_and(|report| report.failures.contains_key(network))
     }
 
-    /// The value of a label that the user gave it.
+    /// The value of a user-defined node label.
     pub(crate) fn label(&self, name: &str) -> Option<&str> {
         self.spec.annotations.labels.get(name).map(String::as_str)
     }
@@ -196,15 +196,15 @@ impl Node {
         advertised.map(|addr| addr.ip()).filter(|ip| from.is_loopback() && !ip.is_loopback()).unwrap_or(from)
     }
 
-    /// Where the other nodes send VXLAN. `None` where there is no such address: one node's wrong address must not stop
-    /// the others' data planes.
+    /// The address to which other nodes send VXLAN traffic. `None` if there is no usable one, because one node's wrong address must not
+    /// stop the other nodes' data planes.
     pub fn data_path(&self) -> Option<&str> {
         let addr = if self.data_path_addr.is_empty() { &self.status.addr } else { &self.data_path_addr };
         is_usable_data_path_address(addr).then_some(addr)
     }
 }
 
-/// Whether other nodes could send VXLAN there.
+/// Whether other nodes could send VXLAN traffic to this address.
 pub(crate) fn is_usable_data_path_address(addr: &str) -> bool {
     let unusable = |addr: Ipv4Addr| addr.is_unspecified() || addr.is_multicast() || addr.is_broadcast();
     addr.parse().is_ok_and(|addr| !unusable(addr))

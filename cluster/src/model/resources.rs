@@ -22,14 +22,14 @@ pub(crate) struct FreeResources {
     nano_cpus: i64,
     memory_bytes: i64,
     counted: BTreeMap<String, i64>,
-    named: BTreeMap<String, BTreeSet<String>>,
+    named_units: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The amount of each resource kind in a reservation.
 fn requested_amounts(reserved: &Resources) -> impl Iterator<Item = (ResourceKind, i64)> + '_ {
-    let machine = [(ResourceKind::Cpus, reserved.nano_cpus), (ResourceKind::Memory, reserved.memory_bytes)];
+    let cpu_and_memory = [(ResourceKind::Cpus, reserved.nano_cpus), (ResourceKind::Memory, reserved.memory_bytes)];
     let generic = reserved.generic.iter().map(|(kind, count)| (ResourceKind::Generic(kind.clone()), *count));
-    machine.into_iter().chain(generic).filter(|(_, amount)| *amount > 0)
+    cpu_and_memory.into_iter().chain(generic).filter(|(_, amount)| *amount > 0)
 }
 
 impl FreeResources {
@@ -40,18 +40,19 @@ impl FreeResources {
             nano_cpus: total.nano_cpus,
             memory_bytes: total.memory_bytes,
             counted: total.generic.clone(),
-            named: total.named.iter().map(|(kind, units)| (kind.clone(), names(units))).collect(),
+            named_units: total.named.iter().map(|(kind, units)| (kind.clone(), names(units))).collect(),
         }
     }
 
-    /// How much of a kind is free.
+    /// The free amount of a resource.
     pub(crate) fn free_amount(&self, kind: &ResourceKind) -> i64 {
         match kind {
             ResourceKind::Cpus => self.nano_cpus,
             ResourceKind::Memory => self.memory_bytes,
             ResourceKind::Generic(kind) => {
-                let named = self.named.get(kind).map_or(0, |names| i64::try_from(names.len()).unwrap_or(i64::MAX));
-                self.counted.get(kind).copied().unwrap_or(0).saturating_add(named)
+                let named_count =
+                    self.named_units.get(kind).map_or(0, |names| i64::try_from(names.len()).unwrap_or(i64::MAX));
+                self.counted.get(kind).copied().unwrap_or(0).saturating_add(named_count)
             }
         }
     }
@@ -68,26 +69,26 @@ impl FreeResources {
     /// that the reservation requests.
     pub(crate) fn utilization_permille(&self, total: &Self, reserved: &Resources, fewer: usize) -> i64 {
         let fewer = i64::try_from(fewer).unwrap_or(i64::MAX);
-        let taken = |(kind, amount): (ResourceKind, i64)| {
+        let used = |(kind, amount): (ResourceKind, i64)| {
             let total = total.free_amount(&kind).max(1);
-            let taken = total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(fewer));
-            taken.saturating_mul(1000) / total
+            let used = total.saturating_sub(self.free_amount(&kind)).saturating_sub(amount.saturating_mul(fewer));
+            used.saturating_mul(1000) / total
         };
-        requested_amounts(reserved).map(taken).max().unwrap_or(0)
+        requested_amounts(reserved).map(used).max().unwrap_or(0)
     }
 
     /// Whether the node still has the resources that the task reserves, including the specific units assigned to it.
-    pub(crate) fn has_room_for(&self, task: &Task) -> bool {
+    pub(crate) fn has_capacity_for(&self, task: &Task) -> bool {
         let reserved = &task.spec.resources.reservations;
-        let machine = reserved.nano_cpus <= self.nano_cpus && reserved.memory_bytes <= self.memory_bytes;
-        let Some(given) = &task.assigned_resources else {
-            return machine && self.find_resource_shortages(reserved).next().is_none();
+        let cpu_and_memory_fit = reserved.nano_cpus <= self.nano_cpus && reserved.memory_bytes <= self.memory_bytes;
+        let Some(assigned) = &task.assigned_resources else {
+            return cpu_and_memory_fit && self.find_resource_shortages(reserved).next().is_none();
         };
-        let counted = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|left| left >= count);
-        let named = |(kind, units): (&String, &ResourceUnits)| {
-            self.named.get(kind).is_some_and(|left| units.names.iter().all(|name| left.contains(name)))
+        let counted = |(kind, count): (&String, &i64)| self.counted.get(kind).is_some_and(|free| free >= count);
+        let has_units = |(kind, units): (&String, &ResourceUnits)| {
+            self.named_units.get(kind).is_some_and(|free| units.names.iter().all(|name| free.contains(name)))
         };
-        machine && given.generic.iter().all(counted) && given.named.iter().all(named)
+        cpu_and_memory_fit && assigned.generic.iter().all(counted) && assigned.named.iter().all(has_units)
     }
 
     /// Deducts the reservation of a task that is or will be on the node.
@@ -95,13 +96,13 @@ impl FreeResources {
         let reserved = &task.spec.resources.reservations;
         self.nano_cpus -= reserved.nano_cpus;
         self.memory_bytes -= reserved.memory_bytes;
-        let given = task.assigned_resources.as_ref().unwrap_or(reserved);
-        for (kind, count) in &given.generic {
+        let assigned = task.assigned_resources.as_ref().unwrap_or(reserved);
+        for (kind, count) in &assigned.generic {
             *self.counted.entry(kind.clone()).or_default() -= count;
         }
-        for (kind, units) in &given.named {
-            if let Some(left) = self.named.get_mut(kind) {
-                units.names.iter().for_each(|name| _ = left.remove(name));
+        for (kind, units) in &assigned.named {
+            if let Some(free) = self.named_units.get_mut(kind) {
+                units.names.iter().for_each(|name| _ = free.remove(name));
             }
         }
     }
@@ -109,18 +110,18 @@ impl FreeResources {
     /// The generic resources that a task with this reservation gets: the first names that are free, or a count. `None`
     /// when it reserves none.
     pub(crate) fn select_generic_resources(&self, reserved: &Resources) -> Option<Resources> {
-        let mut given = Resources::default();
+        let mut selected = Resources::default();
         for (kind, count) in reserved.generic.iter().filter(|(_, count)| **count > 0) {
-            match self.named.get(kind) {
+            match self.named_units.get(kind) {
                 Some(free) => {
                     let count = usize::try_from(*count).unwrap_or(usize::MAX);
                     let names = free.iter().take(count).cloned().collect();
-                    given.named.insert(kind.clone(), ResourceUnits { names });
+                    selected.named.insert(kind.clone(), ResourceUnits { names });
                 }
-                None => _ = given.generic.insert(kind.clone(), *count),
+                None => _ = selected.generic.insert(kind.clone(), *count),
             }
         }
-        (given != Resources::default()).then_some(given)
+        (selected != Resources::default()).then_some(selected)
     }
 }
 
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn named_units_are_given_once_and_counted_ones_by_number() {
+    fn generic_resources_are_reserved_by_unique_name_or_by_count() {
         let mut free = node();
         let first = task(&free, reserving("GPU", 2));
         assert_eq!(first.assigned_resources.clone().unwrap().named["GPU"].names, ["a", "b"]);
@@ -164,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_went_away_is_missed() {
-        let given = task(&node(), reserving("GPU", 1));
-        assert!(node().has_room_for(&given));
+    fn task_does_not_fit_node_that_lost_its_assigned_generic_resource() {
+        let gpu_task = task(&node(), reserving("GPU", 1));
+        assert!(node().has_capacity_for(&gpu_task));
         let mut other = node();
-        other.named.insert("GPU".into(), ["x".to_owned()].into());
-        assert!(!other.has_room_for(&given), "another card is not the same");
-        assert!(!FreeResources::default().has_room_for(&task(&node(), reserving("SSD", 1))));
-        assert!(FreeResources::default().has_room_for(&Task::default()));
+        other.named_units.insert("GPU".into(), ["x".to_owned()].into());
+        assert!(!other.has_capacity_for(&gpu_task), "another card is not the same");
+        assert!(!FreeResources::default().has_capacity_for(&task(&node(), reserving("SSD", 1))));
+        assert!(FreeResources::default().has_capacity_for(&Task::default()));
     }
 }

@@ -44,7 +44,7 @@ impl Blob {
         &self.annotations.name
     }
 
-    /// One of its versions, if that is still kept.
+    /// The version with this number, if it is still stored.
     pub(crate) fn version(&self, number: u64) -> Option<&BlobVersion> {
         self.versions.iter().find(|version| version.number == number)
     }
@@ -95,7 +95,7 @@ pub enum BlobReferenceError {
     Duplicate {
         /// Secret or config.
         kind: BlobKind,
-        /// Its name.
+        /// The name of the secret or config.
         name: String,
     },
     /// The target path is invalid.
@@ -105,7 +105,7 @@ pub enum BlobReferenceError {
         kind: BlobKind,
         /// The requested target path.
         target: String,
-        /// What is wrong with it.
+        /// Why the reference is invalid.
         reason: &'static str,
     },
     /// The `on_change` action is unknown.
@@ -113,7 +113,7 @@ pub enum BlobReferenceError {
     OnChange {
         /// Secret or config.
         kind: BlobKind,
-        /// Its name.
+        /// The name of the secret or config.
         name: String,
         /// The requested action.
         on_change: String,
@@ -123,7 +123,7 @@ pub enum BlobReferenceError {
     Mode {
         /// Secret or config.
         kind: BlobKind,
-        /// Its name.
+        /// The name of the secret or config.
         name: String,
         /// The requested mode.
         mode: u32,
@@ -135,7 +135,7 @@ pub enum BlobReferenceError {
 /// # Errors
 /// Why a reference is invalid.
 pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobReferenceError> {
-    let mut taken = std::collections::BTreeSet::new();
+    let mut used_paths = std::collections::BTreeSet::new();
     for (kind, reference) in blob_references(container) {
         let (name, path) = (reference.name.clone(), reference.path(kind));
         let reason = match reference.is_env {
@@ -151,7 +151,7 @@ pub fn check_blob_references(container: &ContainerSpec) -> Result<(), BlobRefere
         if reference.updates_in_running_task() && !is_in_place_on_change(&reference.on_change) {
             return Err(BlobReferenceError::OnChange { kind, name, on_change: reference.on_change.clone() });
         }
-        if !taken.insert(mount_point::normalised(&path)) {
+        if !used_paths.insert(mount_point::normalised(&path)) {
             return Err(BlobReferenceError::Duplicate { kind, name });
         }
     }
@@ -204,27 +204,27 @@ mod tests {
     }
 
     fn check(secrets: &[(&str, &str)], configs: &[(&str, &str)]) -> String {
-        let all = |given: &[(&str, &str)]| given.iter().map(|(name, target)| reference(name, target)).collect();
+        let all = |pairs: &[(&str, &str)]| pairs.iter().map(|(name, target)| reference(name, target)).collect();
         let container = ContainerSpec { secrets: all(secrets), configs: all(configs), ..ContainerSpec::default() };
         check_blob_references(&container).map_or_else(|error| error.to_string(), |()| "fine".into())
     }
 
     #[test]
-    fn a_file_is_where_its_kind_has_it_unless_it_says_where() {
+    fn relative_secret_and_config_targets_use_their_default_directory() {
         assert_eq!(reference("db", "db").path(BlobKind::Secret), "/run/secrets/db");
         assert_eq!(reference("db", "sub/db").path(BlobKind::Config), "/sub/db");
         assert_eq!(reference("db", "/etc/db").path(BlobKind::Secret), "/etc/db");
     }
 
     #[test]
-    fn one_place_holds_one_file() {
+    fn duplicate_secret_or_config_target_is_rejected() {
         assert_eq!(check(&[("a", "a"), ("a", "b")], &[("a", "a")]), "fine");
         assert_eq!(check(&[("a", "x"), ("b", "x")], &[]), "duplicate secret target for b not allowed");
         assert_eq!(check(&[("a", "x")], &[("b", "/run//secrets/x")]), "duplicate config target for b not allowed");
     }
 
     #[test]
-    fn hostile_targets_are_refused() {
+    fn hostile_secret_targets_and_config_modes_are_rejected() {
         for target in
             ["", "/", ".", "a/", "/a/.", "..", "../x", "/run/secrets/../../etc/shadow", "a\0b", "/proc/1/mem", "/sys"]
         {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_by_a_signal_that_exists() {
+    fn secret_on_change_accepts_only_none_or_a_valid_signal() {
         let check = |on_change: &str| {
             let secret = BlobReference { on_change: on_change.into(), ..reference("a", "a") };
             check_blob_references(&ContainerSpec { secrets: vec![secret], ..ContainerSpec::default() })

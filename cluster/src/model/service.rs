@@ -16,7 +16,7 @@ pub const SPEC_BYTES_MAX: u64 = 512 << 10;
 pub enum Mode {
     /// A given number of tasks, on any nodes.
     Replicated(u64),
-    /// One on every node.
+    /// One task on every node.
     Global,
     /// A given number of tasks that run to completion, on any nodes.
     ReplicatedJob(ReplicatedJob),
@@ -48,7 +48,7 @@ pub struct PortConfig {
     pub target_port: u32,
     /// The published port; 0: assigned automatically.
     pub published_port: u32,
-    /// Through the routing mesh, or on the task's node alone.
+    /// Whether the port is published on the routing mesh or only on the task's node.
     pub publish_mode: PublishMode,
     /// Source NAT: clients appear to come from the node that received the connection.
     pub masquerade: bool,
@@ -62,13 +62,13 @@ impl PortConfig {
         (self.published_port, self.protocol) == (other.published_port, other.protocol)
     }
 
-    /// Whether it goes through the routing mesh.
+    /// Whether the port is published on the routing mesh.
     pub fn is_ingress(&self) -> bool {
         self.publish_mode == PublishMode::Ingress
     }
 }
 
-/// How a service is to be reached.
+/// How clients reach a service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EndpointSpec {
     /// How the service name is resolved.
@@ -110,7 +110,7 @@ pub struct Endpoint {
     pub mode: EndpointMode,
     /// The requested ports, with published port numbers filled in.
     pub ports: Vec<PortConfig>,
-    /// One on each network that needs it.
+    /// One virtual IP on each network that needs one.
     pub virtual_ips: Vec<VirtualIp>,
     /// The container ports that proxies connect to, in ascending order. An outdated task keeps those of its own spec.
     pub route_ports: Vec<RoutePort>,
@@ -135,7 +135,7 @@ pub struct Schedule {
     pub cron: String,
     /// An IANA time zone name; "": UTC.
     pub time_zone: String,
-    /// What happens to a run when the next is due.
+    /// The policy for a run that is still active when the next is due.
     pub overlap: Overlap,
     /// Number of runs retained in addition to the latest; `None`: the per-slot task history limit.
     pub history: Option<u64>,
@@ -154,7 +154,7 @@ pub struct ServiceSpec {
     pub update: Option<UpdateConfig>,
     /// The rollback configuration; `None` if unspecified.
     pub rollback: Option<UpdateConfig>,
-    /// How it is to be reached.
+    /// How clients reach the service.
     pub endpoint: EndpointSpec,
     /// The cron schedule of a replicated job.
     pub schedule: Option<Schedule>,
@@ -194,7 +194,7 @@ pub struct UpdateStatus {
     pub state: UpdateState,
     /// Nanoseconds since the epoch (leader's clock).
     pub started_at_ns: i64,
-    /// Nanoseconds since the epoch (leader's clock); 0 while it goes on.
+    /// Nanoseconds since the epoch (leader's clock); 0 while the update is in progress.
     pub completed_at_ns: i64,
     /// The reason for the state.
     pub message: String,
@@ -221,7 +221,7 @@ pub struct Service {
     pub previous_spec_version: u64,
     /// The allocated ports and virtual IPs; `None` until allocated.
     pub endpoint: Option<Endpoint>,
-    /// How the last update went; `None` if there was none.
+    /// The status of the last update; `None` if there was none.
     pub update_status: Option<UpdateStatus>,
     /// `service rm` was requested: its tasks stop, then it is deleted.
     pub pending_delete: bool,
@@ -229,7 +229,7 @@ pub struct Service {
     pub allocation_error: String,
     /// How often a job was started, and when; `None` for other services.
     pub job_status: Option<JobStatus>,
-    /// How many tasks its load calls for; `None` before it was measured.
+    /// The replica count that the autoscaler chose; `None` until the load has been measured.
     pub autoscale: Option<AutoscaleStatus>,
     /// The last rebalance request.
     pub rebalance: Option<Rebalance>,
@@ -290,7 +290,7 @@ impl Service {
         self.previous_spec.iter().chain([&self.spec]).any(|spec| spec.task.container.registry_login == id)
     }
 
-    /// Whether its tasks have volumes to stay with, and are to.
+    /// Whether the service has volumes and its tasks must stay on the nodes that hold them.
     pub fn has_volume_affinity(&self) -> bool {
         self.has_volume_affinity_with(&self.spec)
     }
@@ -332,7 +332,7 @@ impl Service {
         self.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Allow)
     }
 
-    /// Ports that it asks for on the routing mesh.
+    /// The routing mesh ports that the spec requests.
     pub(crate) fn ingress_ports(&self) -> impl Iterator<Item = &PortConfig> {
         self.spec.endpoint.ports.iter().filter(|port| port.is_ingress())
     }
@@ -350,8 +350,9 @@ impl Service {
     /// This service's port that conflicts with another service's `port`. Two host-mode ports do not conflict: the
     /// scheduler keeps them on different nodes.
     pub(crate) fn conflicting_port(&self, port: &PortConfig) -> Option<&PortConfig> {
-        let is_in_the_way = |own: &&PortConfig| own.is_same_port(port) && (own.is_ingress() || port.is_ingress());
-        self.ports().find(is_in_the_way).filter(|_| port.published_port != 0 && !self.pending_delete)
+        let conflicts =
+            |existing: &&PortConfig| existing.is_same_port(port) && (existing.is_ingress() || port.is_ingress());
+        self.ports().find(conflicts).filter(|_| port.published_port != 0 && !self.pending_delete)
     }
 
     /// The allocated virtual IPs; empty until allocated.

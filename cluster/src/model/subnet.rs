@@ -16,7 +16,7 @@ pub(crate) enum SubnetError {
     /// Not an IPv4 network.
     #[error("invalid subnet {0:?}: give an IPv4 network as ADDRESS/LENGTH")]
     Malformed(String),
-    /// Its addresses mean something else.
+    /// The subnet contains special-purpose addresses.
     #[error("subnet {0} is for loopback or multicast: choose another one")]
     Special(Ipv4Net),
     /// Too few addresses.
@@ -78,21 +78,21 @@ pub(crate) fn subnets_with_network_names<'a>(
     networks.flat_map(|(ipam, name)| ipam.iter().filter_map(parsed).map(move |subnet| (subnet, name))).collect()
 }
 
-/// Returns `asked` with a normalized subnet and a gateway. The subnet may be empty only if no other setting depends on
+/// Returns `requested` with a normalized subnet and a gateway. The subnet may be empty only if no other setting depends on
 /// it.
 ///
 /// # Errors
 /// If the subnet is malformed, unusable, or overlaps one in use.
-pub(crate) fn validate_subnet(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
-    if asked.subnet.is_empty() {
-        let parts = [("gateway", &asked.gateway), ("range", &asked.range)];
-        let reserved = asked.reserved.values().map(|address| ("aux-address", address));
+pub(crate) fn validate_subnet(requested: &IpamConfig, in_use: &[(Ipv4Net, &str)]) -> Result<IpamConfig, SubnetError> {
+    if requested.subnet.is_empty() {
+        let parts = [("gateway", &requested.gateway), ("range", &requested.range)];
+        let reserved = requested.reserved.values().map(|address| ("aux-address", address));
         return match parts.into_iter().chain(reserved).find(|(_, text)| !text.is_empty()) {
-            Some((what, text)) => Err(SubnetError::NoSubnet { what, text: text.clone() }),
+            Some((field, text)) => Err(SubnetError::NoSubnet { what: field, text: text.clone() }),
             None => Ok(IpamConfig::default()),
         };
     }
-    let subnet: Ipv4Net = asked.subnet.parse().map_err(|_| SubnetError::Malformed(asked.subnet.clone()))?;
+    let subnet: Ipv4Net = requested.subnet.parse().map_err(|_| SubnetError::Malformed(requested.subnet.clone()))?;
     let subnet = subnet.trunc();
     if subnet.prefix_len() > PREFIX_MAX {
         return Err(SubnetError::TooSmall(subnet));
@@ -100,26 +100,26 @@ pub(crate) fn validate_subnet(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> 
     if subnet.network().is_loopback() || subnet.network().is_multicast() {
         return Err(SubnetError::Special(subnet));
     }
-    let outside = |what, text: &str| SubnetError::Outside { what, text: text.to_owned(), subnet };
-    let malformed = |what, text: &str| SubnetError::Part { what, text: text.to_owned() };
-    let gateway = if asked.gateway.is_empty() {
+    let outside = |field, text: &str| SubnetError::Outside { what: field, text: text.to_owned(), subnet };
+    let malformed = |field, text: &str| SubnetError::Part { what: field, text: text.to_owned() };
+    let gateway = if requested.gateway.is_empty() {
         Ipv4Addr::from(u32::from(subnet.network()).saturating_add(1))
     } else {
-        asked.gateway.parse().map_err(|_| malformed("gateway", &asked.gateway))?
+        requested.gateway.parse().map_err(|_| malformed("gateway", &requested.gateway))?
     };
     if !subnet.contains(&gateway) {
-        return Err(outside("gateway", &asked.gateway));
+        return Err(outside("gateway", &requested.gateway));
     }
     if gateway == subnet.network() || gateway == subnet.broadcast() {
-        return Err(malformed("gateway", &asked.gateway));
+        return Err(malformed("gateway", &requested.gateway));
     }
-    if !asked.range.is_empty() {
-        let range: Ipv4Net = asked.range.parse().map_err(|_| malformed("address range", &asked.range))?;
+    if !requested.range.is_empty() {
+        let range: Ipv4Net = requested.range.parse().map_err(|_| malformed("address range", &requested.range))?;
         if !subnet.contains(&range) {
-            return Err(outside("address range", &asked.range));
+            return Err(outside("address range", &requested.range));
         }
     }
-    for text in asked.reserved.values() {
+    for text in requested.reserved.values() {
         let address: Ipv4Addr = text.parse().map_err(|_| malformed("aux-address", text))?;
         if !subnet.contains(&address) {
             return Err(outside("aux-address", text));
@@ -128,10 +128,10 @@ pub(crate) fn validate_subnet(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> 
             return Err(malformed("aux-address", text));
         }
     }
-    if let Some((other, network)) = taken.iter().find(|(other, _)| subnets_overlap(other, &subnet)) {
+    if let Some((other, network)) = in_use.iter().find(|(other, _)| subnets_overlap(other, &subnet)) {
         return Err(SubnetError::Taken { subnet, other: *other, network: (*network).to_owned() });
     }
-    Ok(IpamConfig { subnet: subnet.to_string(), gateway: gateway.to_string(), ..asked.clone() })
+    Ok(IpamConfig { subnet: subnet.to_string(), gateway: gateway.to_string(), ..requested.clone() })
 }
 
 /// The same for all subnets of the network `name`, which may not overlap with each other either.
@@ -139,14 +139,14 @@ pub(crate) fn validate_subnet(asked: &IpamConfig, taken: &[(Ipv4Net, &str)]) -> 
 /// # Errors
 /// As [`validate_subnet`].
 pub(crate) fn validate_network_subnets<'a>(
-    asked: &[IpamConfig],
+    requested: &[IpamConfig],
     name: &'a str,
-    mut taken: Vec<(Ipv4Net, &'a str)>,
+    mut in_use: Vec<(Ipv4Net, &'a str)>,
 ) -> Result<Vec<IpamConfig>, SubnetError> {
     let mut checked = Vec::new();
-    for one in asked {
-        let one = validate_subnet(one, &taken)?;
-        taken.extend(one.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
+    for one in requested {
+        let one = validate_subnet(one, &in_use)?;
+        in_use.extend(one.subnet.parse::<Ipv4Net>().map(|subnet| (subnet, name)));
         checked.push(one);
     }
     Ok(checked)
@@ -156,42 +156,49 @@ pub(crate) fn validate_network_subnets<'a>(
 mod tests {
     use super::*;
 
-    fn asked(subnet: &str, gateway: &str, range: &str) -> IpamConfig {
+    fn ipam_config(subnet: &str, gateway: &str, range: &str) -> IpamConfig {
         IpamConfig { subnet: subnet.into(), gateway: gateway.into(), range: range.into(), ..IpamConfig::default() }
     }
 
     #[test]
-    fn a_subnet_is_completed_or_refused_with_the_reason() {
+    fn subnet_validation_fills_in_gateway_or_rejects_with_the_reason() {
         let net = |text: &str| text.parse::<Ipv4Net>().unwrap();
-        let taken = [(net("10.1.0.0/16"), "app")];
-        let good = validate_subnet(&asked("10.0.0.7/24", "", "10.0.0.128/25"), &taken).unwrap();
-        assert_eq!(good, asked("10.0.0.0/24", "10.0.0.1", "10.0.0.128/25"));
-        assert_eq!(validate_subnet(&IpamConfig::default(), &taken), Ok(IpamConfig::default()));
+        let in_use = [(net("10.1.0.0/16"), "app")];
+        let good = validate_subnet(&ipam_config("10.0.0.7/24", "", "10.0.0.128/25"), &in_use).unwrap();
+        assert_eq!(good, ipam_config("10.0.0.0/24", "10.0.0.1", "10.0.0.128/25"));
+        assert_eq!(validate_subnet(&IpamConfig::default(), &in_use), Ok(IpamConfig::default()));
         let reserved = |address: &str| {
             let reserved = [("router".to_owned(), address.to_owned())].into();
-            IpamConfig { reserved, ..asked("10.0.0.0/24", "", "") }
+            IpamConfig { reserved, ..ipam_config("10.0.0.0/24", "", "") }
         };
-        assert!(validate_subnet(&reserved("10.0.0.2"), &taken).unwrap().reserved.contains_key("router"));
-        for (bad, words) in [
+        assert!(validate_subnet(&reserved("10.0.0.2"), &in_use).unwrap().reserved.contains_key("router"));
+        for (bad, message) in [
             (reserved("10.0.1.2"), "aux-address 10.0.1.2 is not in subnet 10.0.0.0/24"),
             (reserved("10.0.0.1"), "invalid aux-address \"10.0.0.1\""),
-            (asked("10.0.0.0", "", ""), "invalid subnet \"10.0.0.0\": give an IPv4 network as ADDRESS/LENGTH"),
-            (asked("fd00::/64", "", ""), "invalid subnet \"fd00::/64\": give an IPv4 network as ADDRESS/LENGTH"),
-            (asked("127.0.0.0/24", "", ""), "subnet 127.0.0.0/24 is for loopback or multicast: choose another one"),
-            (asked("10.0.0.0/30", "", ""), "subnet 10.0.0.0/30 is too small: at most /29"),
-            (asked("10.0.0.0/24", "10.0.1.1", ""), "gateway 10.0.1.1 is not in subnet 10.0.0.0/24"),
-            (asked("10.0.0.0/24", "10.0.0.255", ""), "invalid gateway \"10.0.0.255\""),
-            (asked("10.0.0.0/24", "x", ""), "invalid gateway \"x\""),
-            (asked("10.0.0.0/24", "", "10.0.1.0/25"), "address range 10.0.1.0/25 is not in subnet 10.0.0.0/24"),
-            (asked("", "10.0.0.1", ""), "no matching subnet for gateway 10.0.0.1"),
-            (asked("10.1.2.0/24", "", ""), "subnet 10.1.2.0/24 overlaps with 10.1.0.0/16 of network app"),
-            (asked("10.0.0.0/8", "", ""), "subnet 10.0.0.0/8 overlaps with 10.1.0.0/16 of network app"),
+            (ipam_config("10.0.0.0", "", ""), "invalid subnet \"10.0.0.0\": give an IPv4 network as ADDRESS/LENGTH"),
+            (ipam_config("fd00::/64", "", ""), "invalid subnet \"fd00::/64\": give an IPv4 network as ADDRESS/LENGTH"),
+            (
+                ipam_config("127.0.0.0/24", "", ""),
+                "subnet 127.0.0.0/24 is for loopback or multicast: choose another one",
+            ),
+            (ipam_config("10.0.0.0/30", "", ""), "subnet 10.0.0.0/30 is too small: at most /29"),
+            (ipam_config("10.0.0.0/24", "10.0.1.1", ""), "gateway 10.0.1.1 is not in subnet 10.0.0.0/24"),
+            (ipam_config("10.0.0.0/24", "10.0.0.255", ""), "invalid gateway \"10.0.0.255\""),
+            (ipam_config("10.0.0.0/24", "x", ""), "invalid gateway \"x\""),
+            (ipam_config("10.0.0.0/24", "", "10.0.1.0/25"), "address range 10.0.1.0/25 is not in subnet 10.0.0.0/24"),
+            (ipam_config("", "10.0.0.1", ""), "no matching subnet for gateway 10.0.0.1"),
+            (ipam_config("10.1.2.0/24", "", ""), "subnet 10.1.2.0/24 overlaps with 10.1.0.0/16 of network app"),
+            (ipam_config("10.0.0.0/8", "", ""), "subnet 10.0.0.0/8 overlaps with 10.1.0.0/16 of network app"),
         ] {
-            assert_eq!(validate_subnet(&bad, &taken).unwrap_err().to_string(), words);
+            assert_eq!(validate_subnet(&bad, &in_use).unwrap_err().to_string(), message);
         }
-        let several = [asked("10.0.0.0/24", "", ""), asked("10.0.1.0/24", "", ""), asked("10.0.0.128/25", "", "")];
-        assert_eq!(validate_network_subnets(&several[..2], "new", taken.to_vec()).unwrap()[1].gateway, "10.0.1.1");
-        let refused = validate_network_subnets(&several, "new", taken.to_vec()).unwrap_err().to_string();
+        let several = [
+            ipam_config("10.0.0.0/24", "", ""),
+            ipam_config("10.0.1.0/24", "", ""),
+            ipam_config("10.0.0.128/25", "", ""),
+        ];
+        assert_eq!(validate_network_subnets(&several[..2], "new", in_use.to_vec()).unwrap()[1].gateway, "10.0.1.1");
+        let refused = validate_network_subnets(&several, "new", in_use.to_vec()).unwrap_err().to_string();
         assert_eq!(refused, "subnet 10.0.0.128/25 overlaps with 10.0.0.0/24 of network new");
     }
 }

@@ -52,9 +52,9 @@ pub struct ResourceRequirements {
 pub struct RestartPolicy {
     /// Which exits trigger a restart.
     pub condition: RestartCondition,
-    /// Nanoseconds before the new one runs; `None`: `RESTART_DELAY_DEFAULT_NS`.
+    /// Nanoseconds before the replacement task starts; `None`: `RESTART_DELAY_DEFAULT_NS`.
     pub delay_ns: Option<i64>,
-    /// 0: without limit.
+    /// The maximum number of restarts; 0: unlimited.
     pub max_attempts: u64,
     /// The window in which attempts are counted, in nanoseconds; 0: the service's lifetime.
     pub window_ns: i64,
@@ -126,13 +126,13 @@ impl TaskSpec {
 
     /// Whether the task writes to node-local volumes that outlive it.
     pub(crate) fn has_writable_local_volumes(&self) -> bool {
-        let is_kept = |mount: &Mount| {
+        let is_writable_volume = |mount: &Mount| {
             mount.r#type() == MountType::Volume
                 && !mount.source.is_empty()
                 && !mount.read_only
                 && matches!(mount.volume_driver.as_str(), "" | "local")
         };
-        self.container.mounts.iter().any(is_kept)
+        self.container.mounts.iter().any(is_writable_volume)
     }
 
     /// The effective restart policy.
@@ -165,17 +165,17 @@ pub struct TaskStatus {
     pub state: TaskState,
     /// When that state was reached, in nanoseconds since the epoch (the reporter's clock).
     pub timestamp_ns: i64,
-    /// "started", "preparing", …
+    /// A status message, such as "started" or "preparing".
     pub message: String,
     /// Error, "" when there is none.
     pub err: String,
-    /// Its container; `None` before there is one.
+    /// The status of the task's container; `None` until it exists.
     pub container: Option<ContainerStatus>,
-    /// Host-mode ports as they were bound; `None` before.
+    /// The bound host-mode ports; `None` until they are bound.
     pub port_status: Option<PortStatus>,
     /// When this state was committed, nanoseconds since the epoch (leader's clock).
     pub applied_at_ns: i64,
-    /// When it ran first (leader's clock); 0 if it never did.
+    /// When the task first ran (leader's clock); 0 if it never did.
     pub running_at_ns: i64,
     /// The node is about to stop the task: its state is unchanged, but it receives no new connections.
     pub draining: bool,
@@ -212,7 +212,7 @@ pub struct Task {
     pub slot: u64,
     /// The assigned node; empty until scheduled.
     pub node_id: NodeId,
-    /// Its container's name.
+    /// Holds the name of the task's container.
     pub annotations: Annotations,
     /// A copy of the service's annotations.
     pub service_annotations: Annotations,
@@ -220,13 +220,13 @@ pub struct Task {
     pub status: TaskStatus,
     /// The desired state.
     pub desired_state: TaskState,
-    /// Its addresses.
+    /// The task's networks and addresses.
     pub networks: Vec<NetworkAttachment>,
     /// Copy of the service's endpoint when the task was allocated (ports to open).
     pub endpoint: Endpoint,
     /// Restarts of this slot within the policy's window (nanoseconds since the epoch).
     pub restarts_ns: Vec<i64>,
-    /// Not to be made RUNNING before this time (nanoseconds since the epoch), 0 when at once.
+    /// The earliest time at which the task may become RUNNING (nanoseconds since the epoch); 0 for no delay.
     pub not_before_ns: i64,
     /// The generic resources assigned on its node; `None` if it reserves none or is not scheduled yet.
     pub assigned_resources: Option<Resources>,
@@ -279,15 +279,15 @@ impl Task {
     /// leader's clock was ahead, delays counted from such a timestamp would last too long.
     pub(crate) fn clamp_timestamps(&self, now_ns: i64) -> Option<Self> {
         let waits = self.desired_state == TaskState::Ready;
-        let ahead = self.waits_since_ns().saturating_sub(now_ns).max(0);
-        let ahead = if waits || self.state() < TaskState::Running { ahead } else { 0 };
-        if ahead == 0 && self.status.applied_at_ns.max(self.status.running_at_ns) <= now_ns {
+        let skew_ns = self.waits_since_ns().saturating_sub(now_ns).max(0);
+        let skew_ns = if waits || self.state() < TaskState::Running { skew_ns } else { 0 };
+        if skew_ns == 0 && self.status.applied_at_ns.max(self.status.running_at_ns) <= now_ns {
             return None;
         }
         let mut task = self.clone();
-        if ahead > 0 {
+        if skew_ns > 0 {
             task.waiting_since_ns = now_ns;
-            task.not_before_ns = if self.not_before_ns == 0 { 0 } else { self.not_before_ns.saturating_sub(ahead) };
+            task.not_before_ns = if self.not_before_ns == 0 { 0 } else { self.not_before_ns.saturating_sub(skew_ns) };
         }
         for moment in [&mut task.status.applied_at_ns, &mut task.status.running_at_ns] {
             *moment = now_ns.min(*moment);
@@ -305,7 +305,7 @@ impl Task {
                 let was_healthy = self.status.running_at_ns != 0 && ran_ns >= HEALTHY_AFTER_NS;
                 if was_healthy { 1 } else { self.failures.saturating_add(1) }
             }
-            // It was stopped, or has to go elsewhere.
+            // The task was stopped, or must move to another node.
             _ => self.failures,
         }
     }
@@ -319,8 +319,8 @@ impl Task {
 
     /// When it last made progress, in nanoseconds since the epoch; `None` if it runs or is not meant to.
     pub(crate) fn last_progress_ns(&self) -> Option<i64> {
-        let on_its_way = self.desired_state == TaskState::Running && self.state() < TaskState::Running;
-        on_its_way.then(|| self.applied_at_ns().max(self.waits_since_ns()))
+        let is_starting = self.desired_state == TaskState::Running && self.state() < TaskState::Running;
+        is_starting.then(|| self.applied_at_ns().max(self.waits_since_ns()))
     }
 
     /// The state that was observed.
@@ -333,12 +333,12 @@ impl Task {
         self.job_iteration.is_some() && self.state() == TaskState::Complete
     }
 
-    /// Whether it is meant to run, now or soon.
+    /// Whether the desired state is RUNNING or earlier.
     pub fn is_desired_to_run(&self) -> bool {
         self.desired_state <= TaskState::Running
     }
 
-    /// Whether another task is to take its place, on another node.
+    /// Whether a task on another node will replace this one.
     pub(crate) fn is_moving_to_other_node(&self) -> bool {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
@@ -357,7 +357,7 @@ impl Task {
         })
     }
 
-    /// Whether it runs, and is meant to.
+    /// Whether the task is running and is desired to run.
     pub(crate) fn is_running_as_desired(&self) -> bool {
         self.state() == TaskState::Running && self.is_desired_to_run()
     }
@@ -390,7 +390,7 @@ impl Task {
         (TaskState::Assigned..=TaskState::Running).contains(&self.state())
     }
 
-    /// Whether its node stops it by itself when no manager answers, as far as is known here.
+    /// Whether the task's node is known to stop it when no manager responds.
     pub(crate) fn stops_on_lease_expiry(&self) -> bool {
         self.spec.single && (self.single_since == 0 || self.single_since == self.status.single_since)
     }
@@ -400,10 +400,11 @@ impl Task {
         self.networks.iter().any(|network| network.network_id == *network_id)
     }
 
-    /// Whether the swarm has given it addresses, and the node has a load balancer on each of their networks.
+    /// Whether the task has allocated addresses, and the node has a load balancer on each of their networks.
     pub(crate) fn has_load_balancers_on(&self, node: &super::Node) -> bool {
-        let mut given = self.networks.iter().filter(|own| !own.address.is_empty()).peekable();
-        given.peek().is_some() && given.all(|own| node.attachments.iter().any(|it| it.network_id == own.network_id))
+        let mut allocated = self.networks.iter().filter(|attachment| !attachment.address.is_empty()).peekable();
+        allocated.peek().is_some()
+            && allocated.all(|attachment| node.attachments.iter().any(|it| it.network_id == attachment.network_id))
     }
 
     /// When its present state was committed, in nanoseconds since the epoch (leader's clock).
@@ -411,7 +412,7 @@ impl Task {
         if self.status.applied_at_ns == 0 { self.status.timestamp_ns } else { self.status.applied_at_ns }
     }
 
-    /// Its container's name.
+    /// The name of the task's container.
     pub(crate) fn name(&self) -> &str {
         &self.annotations.name
     }
@@ -502,7 +503,7 @@ impl TaskStatus {
             Some(next) => {
                 Self { applied_at_ns: next.applied_at_ns, running_at_ns: next.running_at_ns, ..report.clone() }
             }
-            // A report in the same state is about details: the time stays that of the state.
+            // A report with an unchanged state only updates details, so keep the time of the state change.
             None if report.state == self.state && self.state <= TaskState::Running => Self {
                 applied_at_ns: self.applied_at_ns,
                 running_at_ns: self.first_running_time_ns(report.state, now_ns),
@@ -528,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn the_delay_doubles_up_to_its_limit() {
+    fn restart_delay_doubles_up_to_its_maximum() {
         let seconds =
             |policy: RestartPolicy| [0, 1, 2, 3, 4, 5, 99].map(|n| policy.backoff_after_failures(n) / SECOND_NS);
         let growing = RestartPolicy { delay_max_ns: Some(RESTART_DELAY_MAX_DEFAULT_NS), ..RestartPolicy::default() };
@@ -539,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_in_a_row_until_a_task_was_healthy() {
+    fn consecutive_failure_count_resets_after_task_runs_30s_or_completes() {
         let ended = |state, ran_s: i64| {
             let status = TaskStatus {
                 state,
@@ -558,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_fails_while_it_waits_is_of_a_crash_loop_too() {
+    fn task_rejected_during_restart_delay_counts_toward_crash_loop() {
         let until = |failures, state| {
             let waiting = Task { failures, desired_state: TaskState::Ready, not_before_ns: 9, ..Task::default() };
             Task { status: status(state), ..waiting }.crash_loop_until_ns()
@@ -568,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_only_goes_on_and_remembers_when_it_ran() {
+    fn task_state_only_advances_and_keeps_first_running_time() {
         let created = TaskStatus { err: "no address".into(), ..TaskStatus::created(1) };
         let pending = created.with_later_state(TaskState::Pending, "pending", 2).unwrap();
         assert_eq!((pending.state, pending.applied_at_ns, pending.err.as_str()), (TaskState::Pending, 2, ""));
@@ -580,21 +581,21 @@ mod tests {
     }
 
     #[test]
-    fn a_report_only_grows_and_the_end_is_final() {
+    fn node_report_cannot_regress_task_state_or_change_a_terminal_one() {
         let running = status(TaskState::Starting).with_node_report(&status(TaskState::Running), 5).unwrap();
         assert_eq!(running.running_at_ns, 5);
         assert_eq!(running.with_node_report(&status(TaskState::Starting), 6), None);
         let ended = running.with_node_report(&status(TaskState::Failed), 7).unwrap();
         assert_eq!((ended.running_at_ns, ended.applied_at_ns), (5, 7));
-        let again = TaskStatus { message: "again".into(), ..status(TaskState::Failed) };
-        assert_eq!(ended.with_node_report(&again, 8), None);
+        let repeated = TaskStatus { message: "again".into(), ..status(TaskState::Failed) };
+        assert_eq!(ended.with_node_report(&repeated, 8), None);
     }
 
     #[test]
-    fn a_node_can_neither_assign_nor_orphan() {
+    fn node_cannot_report_task_as_assigned_orphaned_or_remove() {
         assert_eq!(status(TaskState::Assigned).with_node_report(&status(TaskState::Assigned), 1), None);
         assert_eq!(status(TaskState::Running).with_node_report(&status(TaskState::Orphaned), 1), None);
-        // REMOVE lies between REJECTED and ORPHANED, and is no observed state.
+        // REMOVE sorts between REJECTED and ORPHANED, but is only a desired state.
         assert_eq!(status(TaskState::Running).with_node_report(&status(TaskState::Remove), 1), None);
     }
 }

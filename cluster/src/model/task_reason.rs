@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_is_stored_whatever_its_text_says_and_is_documented() {
+    fn every_task_reason_round_trips_regardless_of_text_and_is_documented() {
         for &reason in TaskReason::ALL {
             let stored = crate::api::Task::from(task(TaskState::Failed, "").with_error(reason, MACHINE_WENT_DOWN));
             assert_eq!(Task::from(stored).reason(), Some(reason));

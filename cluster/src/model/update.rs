@@ -14,7 +14,7 @@ pub struct UpdateConfig {
     pub parallelism: u64,
     /// Delay between task updates, in nanoseconds.
     pub delay_ns: i64,
-    /// What happens after a failure.
+    /// The action to take when the update fails.
     pub failure_action: UpdateFailureAction,
     /// Nanoseconds for which a new task is watched; `None`: [`MONITOR_DEFAULT_NS`].
     pub monitor_ns: Option<i64>,
@@ -30,7 +30,7 @@ pub struct UpdateConfig {
     pub max_unavailable: Option<u64>,
 }
 
-/// What the update of a service is doing.
+/// The phase of a service's update.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Phase {
     /// No update is in progress.
@@ -89,17 +89,17 @@ impl Service {
     }
 
     /// The ID of the node on which a slot's tasks must run, if there is only one.
-    pub(crate) fn required_node_for_slot<'a>(&'a self, place: &'a TaskSlot) -> Option<&'a str> {
-        match place {
+    pub(crate) fn required_node_for_slot<'a>(&'a self, task_slot: &'a TaskSlot) -> Option<&'a str> {
+        match task_slot {
             TaskSlot::Node(id) => Some(id.as_str()),
             TaskSlot::Slot(number) => self.node_holding_slot_volumes(*number),
         }
     }
 
     /// Whether an update skips a slot: its next task could only run on `node`, which accepts none.
-    pub fn update_skips_slot(&self, place: &TaskSlot, node: &Node) -> bool {
+    pub fn update_skips_slot(&self, slot: &TaskSlot, node: &Node) -> bool {
         let takes_none = node.spec.availability != NodeAvailability::Active || node.is_unready();
-        takes_none && self.required_node_for_slot(place) == Some(node.id.as_str())
+        takes_none && self.required_node_for_slot(slot) == Some(node.id.as_str())
     }
 
     /// Whether tasks that the update has not reached yet restart with their old spec.

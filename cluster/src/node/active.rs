@@ -60,7 +60,7 @@ pub(super) struct ActiveNode {
     /// The signer of this node's certificate, to report to the leader.
     authority: watch::Sender<NodeAuthority>,
     /// Why the worker has been without a session for some time.
-    session_trouble: watch::Sender<Option<String>>,
+    session_error: watch::Sender<Option<String>>,
     /// What the worker reports to the leader about this node.
     pub(super) health: HealthState,
     /// Why the node cannot fulfil its role.
@@ -68,7 +68,7 @@ pub(super) struct ActiveNode {
     /// Why the worker cannot run tasks.
     worker_error: Mutex<String>,
     /// Why other nodes cannot reach this one.
-    address_trouble: Mutex<String>,
+    address_error: Mutex<String>,
     /// Why the upgrade snapshots cannot be protected.
     snapshot_error: Mutex<String>,
     /// A forced leave is in progress.
@@ -117,11 +117,11 @@ impl ActiveNode {
             manager: watch::Sender::new(None),
             session: watch::Sender::new(None),
             authority: watch::Sender::default(),
-            session_trouble: watch::Sender::new(None),
+            session_error: watch::Sender::new(None),
             health: HealthState::new(config.timing),
             error: Mutex::default(),
             worker_error: Mutex::default(),
-            address_trouble: Mutex::default(),
+            address_error: Mutex::default(),
             snapshot_error: Mutex::default(),
             is_leaving: AtomicBool::new(false),
             has_unsaved_state: AtomicBool::new(false),
@@ -139,7 +139,7 @@ impl ActiveNode {
         if active.role() == NodeRole::Manager
             && let Err(error) = active.start_manager(listener).await
         {
-            // The worker's part goes on; the loop below tries again.
+            // The worker keeps running, and the loop below retries the manager.
             tracing::error!(error = %format_error_chain(&error), "the manager cannot run");
             active.set_error(format_error_chain(&error));
         }
@@ -158,7 +158,7 @@ impl ActiveNode {
         self.tasks.wait_for_failure().await
     }
 
-    /// Stops everything. Containers stay.
+    /// Stops the node's components. Containers keep running.
     pub(super) async fn stop(&self) {
         self.tasks.stop().await;
         self.stop_manager().await;
@@ -180,11 +180,11 @@ impl ActiveNode {
     /// manager.
     pub(super) fn manager_fallback_reason(&self) -> Option<String> {
         let manager = self.manager.borrow().clone();
-        let words = match manager {
+        let reason = match manager {
             Some(manager) => manager.raft().unavailable_reason()?,
             None => self.manager_error()?,
         };
-        (self.managers.current_addr()? != self.state().advertise_addr).then_some(words)
+        (self.managers.current_addr()? != self.state().advertise_addr).then_some(reason)
     }
 
     /// This node's identity.
@@ -197,7 +197,7 @@ impl ActiveNode {
         self.managers.clone()
     }
 
-    /// What `skep info` shows.
+    /// The swarm's part of `skep info`.
     pub(super) fn swarm_info(&self) -> InfoResponse {
         let state = self.state().clone();
         let manager = self.manager.borrow().clone();
@@ -222,7 +222,7 @@ impl ActiveNode {
         });
         // The cause comes before its consequences.
         if info.error.is_empty() {
-            info.error = get_locked_string(&self.address_trouble);
+            info.error = get_locked_string(&self.address_error);
         }
         if info.error.is_empty() {
             info.error = manager.as_ref().map(|manager| manager.address_error()).unwrap_or_default();
@@ -231,7 +231,7 @@ impl ActiveNode {
             info.error = manager.as_ref().and_then(|manager| manager.term_error()).unwrap_or_default();
         }
         if info.error.is_empty() {
-            info.error = self.session_trouble.borrow().clone().unwrap_or_default();
+            info.error = self.session_error.borrow().clone().unwrap_or_default();
         }
         if let Some(manager) = manager {
             if info.error.is_empty() {
@@ -261,10 +261,10 @@ impl ActiveNode {
     }
 
     /// Responds to an init or join request once the node is ready in the requested role.
-    pub(super) async fn respond_when_ready(self: Arc<Self>, answer: StartResponder) {
-        match answer {
-            StartResponder::Init(answer) => answer.send(self.wait_for_swarm_init().await),
-            StartResponder::Join(answer) => answer.send(self.wait_for_membership().await),
+    pub(super) async fn respond_when_ready(self: Arc<Self>, responder: StartResponder) {
+        match responder {
+            StartResponder::Init(responder) => responder.send(self.wait_for_swarm_init().await),
+            StartResponder::Join(responder) => responder.send(self.wait_for_membership().await),
         }
     }
 
@@ -274,7 +274,7 @@ impl ActiveNode {
         let mut views = manager.raft().watch();
         let ready =
             self.clock().timeout(self.config.timing.request_timeout(), views.wait_for(|view| view.cluster().is_some()));
-        // Not held on to: the guard of the watch would lock it while waiting below.
+        // Clone the view: the guard would keep the watch channel locked during the wait below.
         let view = match ready.await {
             Ok(Ok(view)) => view.clone(),
             Ok(Err(_)) | Err(_) => {
@@ -299,8 +299,8 @@ impl ActiveNode {
         let Some(cluster) = view.cluster() else { return Ok(()) };
         let locked = self.files.keys().wait_for_lock_version(cluster.unlock_version);
         self.clock().timeout(self.config.timing.request_timeout(), locked).await.map_err(|_| {
-            let words = "this manager's keys are not encrypted with the swarm's unlock key yet; see the agent's log";
-            NodeError::refused(ErrorKind::Timeout, words)
+            let message = "this manager's keys are not encrypted with the swarm's unlock key yet; see the agent's log";
+            NodeError::refused(ErrorKind::Timeout, message)
         })
     }
 
@@ -317,7 +317,7 @@ impl ActiveNode {
             Some(())
         };
         if self.clock().timeout(limit, arrived).await.ok().flatten().is_none() {
-            let reason = self.session_trouble.borrow().clone();
+            let reason = self.session_error.borrow().clone();
             let reason = reason.map(|reason| format!(" So far there is {reason}")).unwrap_or_default();
             return Err(NodeError::refused(
                 ErrorKind::Timeout,
@@ -348,9 +348,9 @@ impl ActiveNode {
         let manager = self.manager.borrow().clone();
         let has_state = self.role() == NodeRole::Manager && self.files.raft_dir().exists();
         if !force && manager.is_none() && has_state && !self.is_demoted().await {
-            let words = "This node is a manager that does not work now: \"skep info\" says why. Leaving erases its state of the \
+            let message = "This node is a manager that does not work now: \"skep info\" says why. Leaving erases its state of the \
                          swarm. Use `--force` to ignore this message.";
-            return Err(NodeError::refused(ErrorKind::Conflict, words));
+            return Err(NodeError::refused(ErrorKind::Conflict, message));
         }
         let mut warnings = Vec::new();
         if let Some(manager) = manager {
@@ -369,7 +369,7 @@ impl ActiveNode {
         self.stop().await;
         self.notify_leader_of_leave().await;
         if let Err(error) = self.remove_swarm_containers_and_networks().await {
-            // The others do not count on this node any more: it must not stay half a member for a container's sake.
+            // The other nodes no longer count on this one, so a failed cleanup must not stop it from leaving.
             warnings.push(format!(
                 "this node left, but not all of its tasks' containers and networks could be removed ({error}): see \
                  \"skep ps -a\" and remove them with \"skep rm -f\""
@@ -398,7 +398,7 @@ impl ActiveNode {
     /// Notifies the leader, so that no more traffic is sent here before the containers are removed. If that fails, the
     /// others wait for the heartbeat timeout.
     async fn notify_leader_of_leave(&self) {
-        let asking = async {
+        let notify = async {
             for _ in self.managers.known_managers() {
                 let channel = self
                     .managers
@@ -418,8 +418,8 @@ impl ActiveNode {
             }
             Err("no manager answers".to_owned())
         };
-        let asked = self.clock().timeout(self.config.timing.scaled_millis(3000), asking).await;
-        match asked.unwrap_or_else(|_| Err("no answer in time".into())) {
+        let result = self.clock().timeout(self.config.timing.scaled_millis(3000), notify).await;
+        match result.unwrap_or_else(|_| Err("no answer in time".into())) {
             Ok(()) => self.clock().sleep(crate::agent::DRAIN_DEFAULT).await,
             Err(reason) => tracing::info!(reason, "left the swarm without notifying the leader"),
         }
@@ -446,8 +446,8 @@ impl ActiveNode {
         let mut request = tonic::Request::new(api::GetNodeRequest { r#ref: self.identity().node_id.into() });
         request.set_timeout(self.config.timing.scaled_millis(3000));
         match ControlClient::new(channel).get_node(request).await {
-            Ok(answer) => {
-                let spec = answer.into_inner().node.and_then(|node| node.spec);
+            Ok(response) => {
+                let spec = response.into_inner().node.and_then(|node| node.spec);
                 spec.is_some_and(|spec| spec.desired_role() == NodeRole::Worker)
             }
             Err(status) => error_kind_of_status(&status) == ErrorKind::NotAManager,
@@ -473,12 +473,12 @@ impl ActiveNode {
             let request = api::LeaveRaftRequest { node_id: self.identity().node_id.into() };
             let mut client = api::raft_membership_client::RaftMembershipClient::new(channel);
             match client.leave_raft(request).await {
-                // It was demoted or removed, and has not heard of it yet.
+                // This node was demoted or removed, and has not been notified yet.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
-                left => left.map(drop).map_err(|status| crate::transport::describe_status(&status)),
+                result => result.map(drop).map_err(|status| crate::transport::describe_status(&status)),
             }
         };
-        // Another leader first, then out of the voters and out of the members.
+        // Allow time for a leader change, the removal from the voters and the removal from the members.
         let limit = timing.leader_wait_timeout() + timing.request_timeout() * 2;
         self.clock().timeout(limit, leaving).await.unwrap_or_else(|_| Err("no answer in time".into()))
     }
@@ -515,9 +515,10 @@ impl ActiveNode {
 
     /// Serves the node port: images and volumes for other nodes, managers' new addresses and upgrades.
     async fn serve_node_port(self: &Arc<Self>, stop: CancellationToken) {
-        let Some(shelf) = self.config.executor.shelf() else { return };
+        let Some(image_store) = self.config.executor.shelf() else { return };
         let clock = self.config.surroundings.clock.clone();
-        let exchange = ImageExchange::new(shelf, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
+        let exchange =
+            ImageExchange::new(image_store, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(exchange.clone()));
         let addr = super::addresses::node_port_address(&self.state());
         let services = self
@@ -538,11 +539,11 @@ impl ActiveNode {
             data_path_addr: state.data_path_addr,
             session: self.session.clone(),
             authority: self.authority.clone(),
-            trouble: self.session_trouble.clone(),
+            session_error: self.session_error.clone(),
             health: self.health.clone(),
             drain: crate::agent::DRAIN_DEFAULT,
             timing: self.config.timing,
-            surroundings: self.config.surroundings.clone(),
+            env: self.config.surroundings.clone(),
         };
         while let Err(source) = Agent::new(config.clone()).run(stop.clone()).await {
             let error = file_error("use", &config.state_dir)(source);
@@ -573,7 +574,7 @@ impl ActiveNode {
             managers: self.managers.clone(),
             outside: self.external_ca_client(),
             timing: self.config.timing,
-            surroundings: self.config.surroundings.clone(),
+            env: self.config.surroundings.clone(),
             disk: Arc::new(SystemFiles::default()),
             snapshot_interval: DEFAULT_SNAPSHOT_INTERVAL,
             fresh_certificate: self.fresh_certificate.clone(),
@@ -628,16 +629,17 @@ impl ActiveNode {
 
     async fn apply_session_message(&self, message: &SessionMessage) -> Result<(), NodeError> {
         if !message.managers.is_empty() {
-            let (mut managers, own) = (message.managers.clone(), self.state().clone());
-            // The message may be from before it has moved, and is the last if it is the only manager.
-            for manager in managers.iter_mut().filter(|it| it.node_id == own.node_id && !own.advertise_addr.is_empty())
+            let (mut managers, local) = (message.managers.clone(), self.state().clone());
+            // The message may predate this node's address change, and no newer one arrives if this is the only manager.
+            for manager in
+                managers.iter_mut().filter(|it| it.node_id == local.node_id && !local.advertise_addr.is_empty())
             {
-                manager.addr.clone_from(&own.advertise_addr);
+                manager.addr.clone_from(&local.advertise_addr);
             }
             self.update_managers(managers)?;
         }
-        let wanted = message.node.as_ref().map(api::Node::role);
-        if wanted.is_some_and(|role| role != self.role()) {
+        let desired_role = message.node.as_ref().map(api::Node::role);
+        if desired_role.is_some_and(|role| role != self.role()) {
             self.renew_certificate().await?;
         }
         self.apply_root_rotation(message).await?;
@@ -652,13 +654,13 @@ impl ActiveNode {
 
     /// Uses these managers from now on, and persists them.
     fn update_managers(&self, managers: Vec<api::ManagerPeer>) -> Result<(), NodeError> {
-        let known: Vec<KnownManager> =
+        let updated: Vec<KnownManager> =
             managers.iter().map(|m| KnownManager { node_id: m.node_id.clone(), addr: m.addr.clone() }).collect();
         self.managers.set_managers(managers);
         let changed = {
             let mut state = self.state();
-            let changed = state.managers != known;
-            state.managers = known;
+            let changed = state.managers != updated;
+            state.managers = updated;
             state.detours = self.managers.fallback_addrs();
             changed
         };
@@ -691,7 +693,7 @@ impl ActiveNode {
                 if *manager.watch_raft_membership().borrow() == Membership::Removed {
                     tracing::warn!("this manager was removed from raft while it was away; it joins as a new member");
                     self.stop_manager().await;
-                    // With it, the node would found a swarm of its own.
+                    // With a leftover bootstrap file, the node would create a new swarm.
                     super::bootstrap::remove_bootstrap_file(&self.files.bootstrap_path())?;
                     remove_dir(&self.files.raft_dir())?;
                     return self.remove_upgrade_snapshots();
@@ -725,7 +727,7 @@ impl ActiveNode {
         if view.cluster().is_some() {
             return Ok(view);
         }
-        // Killed before the first objects were committed, or all of them.
+        // The agent was killed before all of the initial objects were committed.
         match super::bootstrap::load_bootstrap_transaction(&self.files.bootstrap_path(), &key)? {
             Some(first) => super::bootstrap::view_from_transaction(&first)
                 .map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string())),

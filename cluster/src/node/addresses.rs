@@ -15,7 +15,7 @@ const OTHER_ADDRESSES_MAX: usize = 8;
 /// How the host's addresses have changed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AddressChange {
-    /// Nothing.
+    /// No change.
     Same,
     /// Only the local-address flags or the list of the host's other addresses changed.
     Seen(LocalAddressFlags, Vec<IpAddr>),
@@ -90,7 +90,7 @@ pub(super) fn hairpin_nat_bypass_address(state: &State) -> Option<(SocketAddr, S
 /// `outward` is the host's current source address towards other nodes, `to_world` that of its default route.
 fn compare_with_host_addresses(
     state: &State,
-    is_own: impl Fn(IpAddr) -> bool,
+    is_local: impl Fn(IpAddr) -> bool,
     outward: Option<IpAddr>,
     to_world: Option<IpAddr>,
 ) -> AddressChange {
@@ -98,38 +98,38 @@ fn compare_with_host_addresses(
     else {
         return AddressChange::Same;
     };
-    let seen = LocalAddressFlags { advertise: is_own(advertise.ip()), data_path: is_own(data_path) };
+    let observed = LocalAddressFlags { advertise: is_local(advertise.ip()), data_path: is_local(data_path) };
     let lost = LocalAddressFlags {
-        advertise: state.own.advertise && !seen.advertise,
-        data_path: state.own.data_path && !seen.data_path,
+        advertise: state.own.advertise && !observed.advertise,
+        data_path: state.own.data_path && !observed.data_path,
     };
     if !lost.advertise && !lost.data_path {
-        let own = LocalAddressFlags {
-            advertise: state.own.advertise || seen.advertise,
-            data_path: state.own.data_path || seen.data_path,
+        let local_flags = LocalAddressFlags {
+            advertise: state.own.advertise || observed.advertise,
+            data_path: state.own.data_path || observed.data_path,
         };
-        let mut beside = state.beside.clone();
+        let mut other_addresses = state.beside.clone();
         for ip in outward.into_iter().chain(to_world) {
-            if !beside.contains(&ip) {
-                beside.insert(0, ip);
+            if !other_addresses.contains(&ip) {
+                other_addresses.insert(0, ip);
             }
         }
-        beside.truncate(OTHER_ADDRESSES_MAX);
-        return if own == state.own && beside == state.beside {
+        other_addresses.truncate(OTHER_ADDRESSES_MAX);
+        return if local_flags == state.own && other_addresses == state.beside {
             AddressChange::Same
         } else {
-            AddressChange::Seen(own, beside)
+            AddressChange::Seen(local_flags, other_addresses)
         };
     }
-    // Without a way out the machine has no address yet, and not another one.
-    let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_own(*ip)) else { return AddressChange::Same };
+    // Without an outbound route, the host has no address yet, as opposed to a new one.
+    let Some(outward) = outward.filter(|ip| !ip.is_unspecified() && is_local(*ip)) else { return AddressChange::Same };
     // A private link or VPN is down, or not up yet. On the public link the node would be cut off, or its traffic
     // exposed.
     if state.beside.contains(&outward) {
         return AddressChange::Lost(if lost.advertise { advertise.ip() } else { data_path });
     }
     let listen = match state.listen_addr.parse::<SocketAddr>() {
-        Ok(listen) if !is_own(listen.ip()) => join_host_port(outward, listen.port()),
+        Ok(listen) if !is_local(listen.ip()) => join_host_port(outward, listen.port()),
         _ => state.listen_addr.clone(),
     };
     let advertise = if lost.advertise { join_host_port(outward, advertise.port()) } else { advertise.to_string() };
@@ -142,51 +142,59 @@ fn compare_with_host_addresses(
 mod tests {
     use super::*;
 
-    fn state(own: LocalAddressFlags) -> State {
+    fn state(local_flags: LocalAddressFlags) -> State {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "10.0.0.5:2377", "data_path_addr": "10.0.0.5", "managers": []}"#;
-        State { own, ..serde_json::from_str(text).unwrap() }
+        State { own: local_flags, ..serde_json::from_str(text).unwrap() }
     }
 
     #[test]
-    fn an_address_that_the_machine_has_lost_is_replaced_and_one_that_it_never_had_is_not() {
+    fn advertise_address_is_replaced_only_if_host_had_it_and_lost_it() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let has =
-            |own: &'static [&str]| move |asked: IpAddr| asked.is_unspecified() || own.contains(&&*asked.to_string());
+        let host_with = |local: &'static [&str]| {
+            move |address: IpAddr| address.is_unspecified() || local.contains(&&*address.to_string())
+        };
         let both = LocalAddressFlags { advertise: true, data_path: true };
         let outward = Some(ip("10.0.0.6"));
         let (old, public) = (ip("10.0.0.5"), ip("203.0.113.5"));
         let first = compare_with_host_addresses(
             &state(LocalAddressFlags::default()),
-            has(&["10.0.0.5"]),
+            host_with(&["10.0.0.5"]),
             Some(old),
             Some(public),
         );
         assert_eq!(first, AddressChange::Seen(both, vec![public, old]));
-        let state = |own| State { beside: vec![public, old], ..state(own) };
-        assert_eq!(compare_with_host_addresses(&state(both), has(&["10.0.0.5"]), Some(old), None), AddressChange::Same);
-        // Behind a translation of addresses, say.
-        let translated =
-            compare_with_host_addresses(&state(LocalAddressFlags::default()), has(&["10.0.0.6"]), outward, outward);
+        let state = |local| State { beside: vec![public, old], ..state(local) };
+        assert_eq!(
+            compare_with_host_addresses(&state(both), host_with(&["10.0.0.5"]), Some(old), None),
+            AddressChange::Same
+        );
+        // The advertised address was never local, for example behind NAT.
+        let translated = compare_with_host_addresses(
+            &state(LocalAddressFlags::default()),
+            host_with(&["10.0.0.6"]),
+            outward,
+            outward,
+        );
         assert_eq!(translated, AddressChange::Seen(LocalAddressFlags::default(), vec![ip("10.0.0.6"), public, old]));
-        assert_eq!(compare_with_host_addresses(&state(both), has(&[]), None, None), AddressChange::Same);
+        assert_eq!(compare_with_host_addresses(&state(both), host_with(&[]), None, None), AddressChange::Same);
         let moved = |advertise: &str, data_path: &str| {
             let (listen, advertise, data_path) = ("0.0.0.0:2377".into(), advertise.into(), data_path.into());
             AddressChange::Moved(Addresses { listen, advertise, data_path })
         };
         assert_eq!(
-            compare_with_host_addresses(&state(both), has(&["10.0.0.6"]), outward, None),
+            compare_with_host_addresses(&state(both), host_with(&["10.0.0.6"]), outward, None),
             moved("10.0.0.6:2377", "10.0.0.6")
         );
         let data_path = LocalAddressFlags { data_path: true, ..LocalAddressFlags::default() };
         assert_eq!(
-            compare_with_host_addresses(&state(data_path), has(&["10.0.0.6"]), outward, None),
+            compare_with_host_addresses(&state(data_path), host_with(&["10.0.0.6"]), outward, None),
             moved("10.0.0.5:2377", "10.0.0.6")
         );
     }
 
     #[test]
-    fn a_node_does_not_move_to_its_other_network() {
+    fn node_that_loses_its_address_does_not_switch_to_its_other_network() {
         let text = r#"{"version": 1, "node_id": "n", "cluster_id": "c", "listen_addr": "0.0.0.0:2377",
             "advertise_addr": "192.0.2.7:2377", "data_path_addr": "192.0.2.7", "managers": [{"addr": "127.0.0.1:2377"}],
             "own": {"advertise": true, "data_path": true}, "beside": ["127.0.0.1"]}"#;
@@ -196,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_waits_only_for_an_address_that_the_machine_has_had() {
+    fn node_port_binds_wildcard_if_data_path_address_was_never_local() {
         let at = |addr: &str, data_path| {
             node_port_address(&State {
                 data_path_addr: addr.into(),

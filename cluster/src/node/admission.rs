@@ -20,7 +20,7 @@ use crate::transport::{Caller, LogThrottle, Peer};
 
 /// The header with the original caller of a request that a manager forwards. Only managers may set it.
 pub(super) const CALLER: &str = "skep-caller";
-/// In [`CALLER`]: a node that has no certificate.
+/// The value of [`CALLER`] for a node without a certificate.
 const ANONYMOUS: &str = "-";
 const RAFT: &str = "/skep.v1.Raft";
 
@@ -28,7 +28,7 @@ const RAFT: &str = "/skep.v1.Raft";
 #[derive(Debug, Clone)]
 pub(super) struct IncomingCall {
     pub path: String,
-    pub place: HandledBy,
+    pub handled_by: HandledBy,
     /// The original caller.
     pub caller: Option<Caller>,
     /// Whether another manager forwarded the request.
@@ -44,21 +44,21 @@ impl IncomingCall {
     /// If the method does not exist, or a non-manager sets the caller header.
     pub(super) fn from_request(request: &mut Request<Body>) -> Result<IncomingCall, Status> {
         let path = request.uri().path().to_owned();
-        let (access, place, _) =
+        let (access, handled_by, _) =
             access_rule_for_method(&path).ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
         let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
         let header = request.headers_mut().remove(CALLER);
         let passed_on = header.is_some();
         let caller = match header {
             Some(_) if !peer.caller.as_ref().is_some_and(Caller::is_manager) => {
-                // One that is being demoted has a worker's certificate before it stops passing on what its user asks.
-                let words = "only managers may speak for other nodes";
-                return Err(error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, words));
+                // A manager being demoted gets a worker's certificate before it stops forwarding its user's requests.
+                let message = "only managers may speak for other nodes";
+                return Err(error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, message));
             }
             Some(value) => parse_caller_header(&value)?,
             None => peer.caller.clone(),
         };
-        Ok(IncomingCall { path, place, caller, passed_on, access, peer })
+        Ok(IncomingCall { path, handled_by, caller, passed_on, access, peer })
     }
 
     /// Authorizes the call by its certificates. A removed node is rejected, however stale the local state is.
@@ -88,7 +88,7 @@ impl IncomingCall {
     pub(super) fn authorize_by_current_role(&self, view: &View) -> Result<(), Status> {
         for node in [&self.peer.caller, &self.caller].into_iter().flatten() {
             if !view.nodes().contains_key(node.node_id.as_str()) {
-                // Removed so long ago that it is no longer noted.
+                // The node was removed so long ago that the record of its removal has expired.
                 return Err(Status::permission_denied(error::node_removed_message(&node.node_id)));
             }
         }
@@ -110,8 +110,8 @@ impl IncomingCall {
     }
 
     fn managers_only_error(&self) -> Status {
-        let words = format!("{} may be called by managers only", self.path);
-        error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, words)
+        let message = format!("{} may be called by managers only", self.path);
+        error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, message)
     }
 
     /// The source IP of a request without a certificate; `None` if another manager forwarded it.
@@ -120,11 +120,18 @@ impl IncomingCall {
     }
 
     /// Logs a rejection, throttled.
-    pub(super) fn log_rejection(&self, status: &Status, complaints: &LogThrottle) {
-        let Some(unsaid) = complaints.should_log(self.peer.addr, status.message()) else { return };
+    pub(super) fn log_rejection(&self, status: &Status, log_throttle: &LogThrottle) {
+        let Some(suppressed) = log_throttle.should_log(self.peer.addr, status.message()) else { return };
         let from = self.peer.addr.map(|addr| addr.to_string());
         let node = self.peer.caller.as_ref().map(|caller| caller.node_id.as_str());
-        tracing::warn!(path = self.path, from, node, reason = status.message(), unsaid, "refused a request");
+        tracing::warn!(
+            path = self.path,
+            from,
+            node,
+            reason = status.message(),
+            unsaid = suppressed,
+            "refused a request"
+        );
     }
 
     /// The value of [`CALLER`] for the manager to which the request is forwarded.
@@ -153,8 +160,8 @@ fn is_worker(caller: &Caller, view: &View) -> bool {
 /// Without a live leader this member's state may be stale, and the caller may have been promoted and elected since. Raft requires
 /// accepting a leader outside one's own configuration (Ongaro, Consensus: Bridging Theory and Practice, 4.1).
 fn has_left_raft(caller: &Caller, view: &View, raft: &RaftNode) -> bool {
-    let led_by_another = raft.live_leader().is_some_and(|leader| caller.node_id != leader.node_id);
-    led_by_another && is_worker(caller, view) && raft.members().iter().all(|member| caller.node_id != member.node_id)
+    let has_other_leader = raft.live_leader().is_some_and(|leader| caller.node_id != leader.node_id);
+    has_other_leader && is_worker(caller, view) && raft.members().iter().all(|member| caller.node_id != member.node_id)
 }
 
 fn parse_caller_header(value: &HeaderValue) -> Result<Option<Caller>, Status> {
@@ -163,8 +170,8 @@ fn parse_caller_header(value: &HeaderValue) -> Result<Option<Caller>, Status> {
     if text == ANONYMOUS {
         return Ok(None);
     }
-    let words: Vec<&str> = text.split(' ').collect();
-    let [node_id, role, cluster_id, addr] = words.as_slice() else { return Err(malformed()) };
+    let fields: Vec<&str> = text.split(' ').collect();
+    let [node_id, role, cluster_id, addr] = fields.as_slice() else { return Err(malformed()) };
     let role = role.parse().ok().and_then(|role: i32| NodeRole::try_from(role).ok()).ok_or_else(malformed)?;
     let addr = if *addr == ANONYMOUS { None } else { Some(addr.parse().map_err(|_| malformed())?) };
     Ok(Some(Caller { node_id: (*node_id).into(), role, cluster_id: (*cluster_id).to_owned(), addr }))
@@ -176,12 +183,12 @@ mod tests {
 
     fn call(caller: Option<Caller>) -> IncomingCall {
         let peer = Peer::default();
-        let (path, place, access) = ("/skep.v1.Control/ListNodes".into(), HandledBy::Leader, Access::Manager);
-        IncomingCall { path, place, caller, passed_on: false, access, peer }
+        let (path, handled_by, access) = ("/skep.v1.Control/ListNodes".into(), HandledBy::Leader, Access::Manager);
+        IncomingCall { path, handled_by, caller, passed_on: false, access, peer }
     }
 
     #[test]
-    fn a_caller_survives_being_passed_on() {
+    fn forwarded_caller_header_round_trips() {
         let caller = Caller {
             node_id: "n".into(),
             role: NodeRole::Manager,
@@ -198,21 +205,21 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_in_the_whole_state_is_not_answered_whatever_its_certificate_says() {
-        let named =
+    fn node_missing_from_store_is_denied_despite_manager_certificate() {
+        let manager =
             |id: &str| Some(Caller { node_id: id.into(), role: NodeRole::Manager, cluster_id: "c".into(), addr: None });
         let node = crate::model::Node { id: "n".into(), role: NodeRole::Manager, ..Default::default() };
         let actions = vec![crate::store::create(node)];
         let mut view = View::default();
         view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
-        let asked_by = |peer: &str, caller: &str| IncomingCall {
-            peer: Peer { caller: named(peer), ..Peer::default() },
+        let call_from = |peer: &str, caller: &str| IncomingCall {
+            peer: Peer { caller: manager(peer), ..Peer::default() },
             passed_on: peer != caller,
-            ..call(named(caller))
+            ..call(manager(caller))
         };
-        assert!(asked_by("n", "n").authorize_by_current_role(&view).is_ok());
+        assert!(call_from("n", "n").authorize_by_current_role(&view).is_ok());
         for (peer, caller) in [("gone", "gone"), ("n", "gone"), ("gone", "n")] {
-            let refused = asked_by(peer, caller).authorize_by_current_role(&view).unwrap_err();
+            let refused = call_from(peer, caller).authorize_by_current_role(&view).unwrap_err();
             assert_eq!(refused.code(), Code::PermissionDenied);
             assert!(refused.message().starts_with("node gone was removed from the swarm: run"), "{refused}");
         }

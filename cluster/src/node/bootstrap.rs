@@ -49,7 +49,7 @@ pub(super) fn build_bootstrap_transaction(
     authority: RootCa,
     request: InitRequest,
     description: NodeDescription,
-    surroundings: &AgentEnv,
+    env: &AgentEnv,
 ) -> Result<StoreTransaction, NodeError> {
     let port = if request.data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { request.data_path_port };
     if !(1024..=49151).contains(&port) {
@@ -87,7 +87,7 @@ pub(super) fn build_bootstrap_transaction(
     first.manager_status =
         Some(ManagerStatus { addr: node.addr.map(|addr| addr.to_string()).unwrap_or_default(), ..Default::default() });
     let ingress = Network {
-        id: surroundings.chance.id().into(),
+        id: env.chance.id().into(),
         spec: NetworkSpec {
             annotations: Annotations { name: "ingress".into(), ..Annotations::default() },
             driver: "overlay".into(),
@@ -97,7 +97,7 @@ pub(super) fn build_bootstrap_transaction(
         ..Network::default()
     };
     let actions = vec![create(cluster), create(first), create(ingress)];
-    Ok(StoreTransaction { actions, time_ns: surroundings.clock.now_ns(), ..Default::default() })
+    Ok(StoreTransaction { actions, time_ns: env.clock.now_ns(), ..Default::default() })
 }
 
 /// The swarm's settings with defaults for unset fields.
@@ -156,24 +156,24 @@ pub(super) fn save_bootstrap_transaction(
     key: &DiskKey,
     transaction: &StoreTransaction,
 ) -> Result<(), NodeError> {
-    let sealed = key
+    let encrypted = key
         .encrypt(CONTEXT, transaction.encode_to_vec())
         .map_err(|error| NodeError::Damaged { path: path.to_owned(), reason: error.to_string() })?;
-    write_private_file(path, &sealed)
+    write_private_file(path, &encrypted)
 }
 
-/// The transaction, if it is still to be committed.
+/// Loads the bootstrap transaction, if it is not yet committed.
 ///
 /// # Errors
 /// If the file exists but cannot be read or decrypted.
 pub(super) fn load_bootstrap_transaction(path: &Path, key: &DiskKey) -> Result<Option<StoreTransaction>, NodeError> {
-    let sealed = match std::fs::read(path) {
-        Ok(sealed) => sealed,
+    let encrypted = match std::fs::read(path) {
+        Ok(encrypted) => encrypted,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(file_error("read", path)(error)),
     };
     let damaged = |reason: String| NodeError::Damaged { path: path.to_owned(), reason };
-    let plain = key.decrypt(CONTEXT, &sealed).map_err(|error| damaged(error.to_string()))?;
+    let plain = key.decrypt(CONTEXT, &encrypted).map_err(|error| damaged(error.to_string()))?;
     StoreTransaction::decode(plain.as_slice()).map(Some).map_err(|error| damaged(error.to_string()))
 }
 
@@ -209,7 +209,7 @@ pub(super) fn uncommitted_transactions(view: &View, first: StoreTransaction) -> 
     let is_cluster = |action: &StoreAction| matches!(created_object(action), Some(object::Object::Cluster(_)));
     let StoreTransaction { actions, version_base, .. } = first;
     let (last, mut all): (Vec<_>, Vec<_>) = actions.into_iter().partition(is_cluster);
-    // A part of them was committed before the agent was killed.
+    // Skip the actions that were committed before the agent was killed.
     all.retain(|action| !matches!(view.check_action_conflicts(action), Err(ApplyError::Exists { .. })));
     all.extend(last);
     let units = all.into_iter().map(|action| vec![action]);
@@ -228,21 +228,23 @@ fn created_object(action: &StoreAction) -> Option<&object::Object> {
 pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str, now_ns: i64) -> StoreTransaction {
     let objects = view.to_snapshot().objects.into_iter();
     let actions = objects
-        .map(|mut kept| {
-            if let Some(object::Object::Node(node)) = &mut kept.object {
-                let own = node.id == node_id;
-                node.manager_status = own.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
-                // The others left raft without knowing: they come back as workers. Its own promotion may not have reached it.
-                let role = if own { crate::api::NodeRole::Manager } else { crate::api::NodeRole::Worker };
+        .map(|mut stored| {
+            if let Some(object::Object::Node(node)) = &mut stored.object {
+                let is_local = node.id == node_id;
+                node.manager_status =
+                    is_local.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
+                // The other managers were dropped from Raft without notice, so they return as workers. This node's promotion may be missing
+                // from its log.
+                let role = if is_local { crate::api::NodeRole::Manager } else { crate::api::NodeRole::Worker };
                 node.set_role(role);
                 node.spec.get_or_insert_default().set_desired_role(role);
             }
-            if let Some(object::Object::Cluster(cluster)) = &mut kept.object {
-                // One that is promoted before it has heard of that must not come with the log of before.
+            if let Some(object::Object::Cluster(cluster)) = &mut stored.object {
+                // A former manager that is promoted before it learns of the recovery must not rejoin with its old log.
                 let others = view.nodes().values().filter(|node| node.id != node_id);
                 cluster.removed_raft_ids.extend(others.filter_map(|node| Some(node.manager_status.as_ref()?.raft_id)));
             }
-            StoreAction { action: Some(store_action::Action::Create(kept)) }
+            StoreAction { action: Some(store_action::Action::Create(stored)) }
         })
         .collect();
     // Its objects carry versions from the old log, and a new log restarts its indexes.
@@ -255,7 +257,7 @@ mod tests {
     use crate::model::Service;
 
     #[test]
-    fn no_history_is_not_the_same_as_no_word_about_it() {
+    fn zero_task_history_limit_is_not_replaced_by_default() {
         let spec = |task_history_limit| ClusterSpec { task_history_limit, ..ClusterSpec::default() };
         assert_eq!(with_cluster_spec_defaults(spec(None)).task_history_limit, Some(5));
         assert_eq!(with_cluster_spec_defaults(spec(Some(0))).task_history_limit, Some(0));
@@ -263,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn first_objects_come_in_parts_and_whoever_was_interrupted_goes_on() {
+    fn bootstrap_transaction_is_split_and_resumes_after_interruption() {
         let cluster = Cluster { id: "c".into(), ..Cluster::default() };
         let mut actions = vec![create(cluster)];
         for index in 0..5 {
@@ -272,15 +274,15 @@ mod tests {
             actions.push(create(service));
         }
         let first = StoreTransaction { actions, time_ns: 1, ..Default::default() };
-        let whole = uncommitted_transactions(&View::default(), first.clone());
-        assert_eq!(whole.len(), 5, "each part is one service, as two and their frames are too much");
-        for cut in 0..=whole.len() {
+        let all_parts = uncommitted_transactions(&View::default(), first.clone());
+        assert_eq!(all_parts.len(), 5, "each part is one service, as two and their frames are too much");
+        for cut in 0..=all_parts.len() {
             let mut view = View::default();
             let parts = |view: &View| uncommitted_transactions(view, first.clone());
             for (index, part) in parts(&view).into_iter().take(cut).enumerate() {
                 view.apply_transaction(&part, index as u64 + 1).unwrap();
             }
-            assert_eq!(view.cluster().is_some(), cut == whole.len());
+            assert_eq!(view.cluster().is_some(), cut == all_parts.len());
             for (index, part) in parts(&view).into_iter().enumerate() {
                 view.apply_transaction(&part, index as u64 + 10).unwrap();
             }
@@ -290,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_alone_is_a_manager_whatever_its_log_says() {
+    fn force_new_cluster_makes_local_node_manager_even_if_stored_as_worker() {
         use crate::model::{Node, NodeRole};
-        let own = Node { id: "n".into(), role: NodeRole::Worker, ..Node::default() };
-        let actions = vec![create(Cluster { id: "c".into(), ..Cluster::default() }), create(own)];
-        let known = view_from_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
-        let after = view_from_transaction(&build_recovery_transaction(&known, "n", "10.0.0.1:2377", 2)).unwrap();
-        let own = &after.nodes()["n"];
-        assert_eq!((own.role, own.spec.desired_role), (NodeRole::Manager, NodeRole::Manager));
+        let local = Node { id: "n".into(), role: NodeRole::Worker, ..Node::default() };
+        let actions = vec![create(Cluster { id: "c".into(), ..Cluster::default() }), create(local)];
+        let before = view_from_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();
+        let after = view_from_transaction(&build_recovery_transaction(&before, "n", "10.0.0.1:2377", 2)).unwrap();
+        let local = &after.nodes()["n"];
+        assert_eq!((local.role, local.spec.desired_role), (NodeRole::Manager, NodeRole::Manager));
     }
 }

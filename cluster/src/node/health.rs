@@ -31,9 +31,9 @@ pub struct Vitals(pub(super) watch::Sender<Option<SwarmStatus>>);
 impl Vitals {
     /// Waits until the agent serves its socket, regardless of swarm membership.
     pub async fn wait_until_started(&self) {
-        let mut standing = self.0.subscribe();
-        // The sender is this one's own.
-        standing.wait_for(Option::is_some).await.ok();
+        let mut status = self.0.subscribe();
+        // Cannot fail: `self` holds the sender.
+        status.wait_for(Option::is_some).await.ok();
     }
 
     /// `None` unless the node is an active member of a swarm.
@@ -44,8 +44,8 @@ impl Vitals {
 
     /// Why this node is not fully functional in a swarm; `None` if it is.
     pub fn unready_reason(&self) -> Option<String> {
-        let known = self.0.borrow().clone();
-        match known {
+        let status = self.0.borrow().clone();
+        match status {
             None => Some("the agent is starting".to_owned()),
             Some(SwarmStatus::Outside) => Some("this node is in no swarm".to_owned()),
             Some(SwarmStatus::Locked) => Some(super::NodeError::Locked.to_string()),
@@ -56,8 +56,8 @@ impl Vitals {
 
     /// Registers the current metrics: Raft's on a manager, and the whole swarm's on the leader.
     pub fn register_metrics(&self, registry: &mut Registry) {
-        let known = self.0.borrow().clone();
-        if let Some(SwarmStatus::Member(active)) = known {
+        let status = self.0.borrow().clone();
+        if let Some(SwarmStatus::Member(active)) = status {
             active.register_metrics(registry);
         }
     }

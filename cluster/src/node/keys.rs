@@ -41,7 +41,7 @@ struct KeyFile {
 pub(super) struct Autolock {
     /// The unlock key, if autolock is on.
     pub key: Option<UnlockKey>,
-    /// Grows with every change.
+    /// Increases with every change.
     pub version: u64,
 }
 
@@ -96,8 +96,8 @@ impl Keys {
             return Self::new(path, &bytes, Autolock { key: None, version: content.lock });
         }
         let unlock = unlock.ok_or(NodeError::Locked)?;
-        let sealing = DiskKey::new(unlock.bytes()).map_err(|error| damaged(error.to_string()))?;
-        let bytes = sealing.decrypt(&associated_data(content.lock), &bytes).map_err(|_| CaError::UnlockKey)?;
+        let wrapping_key = DiskKey::new(unlock.bytes()).map_err(|error| damaged(error.to_string()))?;
+        let bytes = wrapping_key.decrypt(&associated_data(content.lock), &bytes).map_err(|_| CaError::UnlockKey)?;
         Self::new(path, &bytes, Autolock { key: Some(unlock.clone()), version: content.lock })
     }
 
@@ -127,7 +127,7 @@ impl Keys {
 
     /// Waits until the file reflects this version of the autolock setting or a later one.
     pub(super) async fn wait_for_lock_version(&self, version: u64) {
-        // The sender is held here.
+        // Cannot fail: `self` holds the sender.
         let _ = self.lock.subscribe().wait_for(|lock| lock.version >= version).await;
     }
 
@@ -200,14 +200,15 @@ impl Keys {
         let written = match (&lock.key, lock.version) {
             (None, 0) if bytes.len() == PLAIN_BYTES => bytes.to_vec(),
             (key, version) => {
-                let kept = match key {
+                let stored = match key {
                     Some(key) => DiskKey::new(key.bytes())
-                        .and_then(|sealing| sealing.encrypt(&associated_data(version), bytes.to_vec()))
+                        .and_then(|wrapping_key| wrapping_key.encrypt(&associated_data(version), bytes.to_vec()))
                         .map_err(|error| damaged_file_error(&self.path, &error))?,
                     None => bytes.to_vec(),
                 };
-                let sealed = key.is_some();
-                let content = KeyFile { version: VERSION, lock: version, sealed, keys: STANDARD.encode(kept) };
+                let is_encrypted = key.is_some();
+                let content =
+                    KeyFile { version: VERSION, lock: version, sealed: is_encrypted, keys: STANDARD.encode(stored) };
                 serde_json::to_vec(&content).map_err(|error| damaged_file_error(&self.path, &error))?
             }
         };
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_can_be_read_after_every_step_of_every_change() {
+    fn raft_key_file_is_readable_after_every_step_of_autolock_change() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("raft.key");
         let keys = Keys::create(path.clone(), Autolock::default()).unwrap();

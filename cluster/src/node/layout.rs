@@ -52,7 +52,7 @@ impl Layout {
         is_joined(&self.root)
     }
 
-    /// Held until the returned lock is dropped.
+    /// Takes the agent lock, which is held until the returned value is dropped.
     ///
     /// # Errors
     /// If another agent has it, or the file cannot be locked.
@@ -73,7 +73,7 @@ impl Layout {
         Ok(lock)
     }
 
-    /// Clears what an interrupted init, join or leave left.
+    /// Removes the leftovers of an interrupted init, join or leave.
     ///
     /// # Errors
     /// If something cannot be removed.
@@ -125,7 +125,7 @@ pub(super) fn file_error<'a>(
     move |source| NodeError::File { action, path: path.to_owned(), source }
 }
 
-/// Makes a directory that only its owner may enter.
+/// Creates a directory with mode 0700.
 ///
 /// # Errors
 /// If it cannot be made.
@@ -139,7 +139,7 @@ pub(super) fn create_private_dir(path: &Path) -> Result<(), NodeError> {
 /// If it cannot be written, synced or renamed. The old one is then still there.
 pub(super) fn write_private_file(path: &Path, content: &[u8]) -> Result<(), NodeError> {
     let write = || files::replace(path, content, 0o600, Durability::Durable);
-    // Heartbeats may have no other thread than this one, and a busy disk takes seconds.
+    // Do not block the runtime: heartbeats may depend on this thread, and a busy disk takes seconds.
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => Ok(tokio::task::block_in_place(write)?),
         _ => Ok(write()?),

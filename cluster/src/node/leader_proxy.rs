@@ -62,14 +62,14 @@ struct Inner {
     peers: Arc<Peers>,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    chance: Arc<dyn Chance>,
+    rng: Arc<dyn Chance>,
     /// Routes served by every manager.
-    here: Routes,
+    local_routes: Routes,
     /// Routes served only by the leader; `None` while this manager is not, or not yet, leading.
     leading: watch::Receiver<Option<Routes>>,
     leadership: watch::Receiver<Leadership>,
     anonymous: EvictingLimiter,
-    complaints: LogThrottle,
+    log_throttle: LogThrottle,
 }
 
 enum Leader {
@@ -82,15 +82,16 @@ impl LeaderProxy {
     pub(super) fn new(
         raft: Arc<RaftNode>,
         parts: &ManagerDeps,
-        here: Routes,
+        local_routes: Routes,
         leading: watch::Receiver<Option<Routes>>,
     ) -> Self {
         let leadership = raft.leadership();
         let anonymous = EvictingLimiter::new(ANONYMOUS_MAX);
-        let (peers, timing, AgentEnv { clock, chance, .. }) =
-            (parts.peers.clone(), parts.timing, parts.surroundings.clone());
-        let complaints = LogThrottle::new(clock.clone());
-        let inner = Inner { raft, peers, timing, clock, chance, here, leading, leadership, anonymous, complaints };
+        let (peers, timing, AgentEnv { clock, chance: rng, .. }) =
+            (parts.peers.clone(), parts.timing, parts.env.clone());
+        let log_throttle = LogThrottle::new(clock.clone());
+        let inner =
+            Inner { raft, peers, timing, clock, rng, local_routes, leading, leadership, anonymous, log_throttle };
         Self { inner: Arc::new(inner) }
     }
 }
@@ -107,12 +108,12 @@ impl Service<Request<Body>> for LeaderProxy {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let inner = self.inner.clone();
         let span = request_span(&request);
-        let answer = async move {
+        let response = async move {
             Ok(record_error_in_span(
                 inner.authorize_and_route_request(request).await.unwrap_or_else(|status| status.into_http()),
             ))
         };
-        Box::pin(answer.instrument(span))
+        Box::pin(response.instrument(span))
     }
 }
 
@@ -141,44 +142,45 @@ impl Inner {
         if let Some(caller) = &call.caller {
             tracing::Span::current().record("node.id", caller.node_id.as_str());
         }
-        call.authorize_by_certificate(&self.raft).inspect_err(|status| call.log_rejection(status, &self.complaints))?;
+        call.authorize_by_certificate(&self.raft)
+            .inspect_err(|status| call.log_rejection(status, &self.log_throttle))?;
         if let Some(caller) = &call.caller {
             request.extensions_mut().insert(caller.clone());
             return self
                 .route_request(request, &call)
                 .await
-                .inspect(|answer| self.log_malformed_request(answer, &call));
+                .inspect(|response| self.log_malformed_request(response, &call));
         }
-        let answer = async {
+        let response = async {
             let (parts, body) = request.into_parts();
             let body = self.read_body(body, ANONYMOUS_BYTES_MAX).await?;
             let request = Request::from_parts(parts, Body::new(Full::new(body)));
-            self.route_request(request, &call).await.inspect(|answer| self.log_malformed_request(answer, &call))
+            self.route_request(request, &call).await.inspect(|response| self.log_malformed_request(response, &call))
         };
         // The forwarding manager has already counted it against its limit.
-        let Some(addr) = call.unauthenticated_source_ip() else { return answer.await };
-        let place = self.anonymous.acquire(addr);
+        let Some(addr) = call.unauthenticated_source_ip() else { return response.await };
+        let permit = self.anonymous.acquire(addr);
         // Cancel safe: a client without a certificate retries.
         tokio::select! {
-            answer = answer => answer,
-            () = place.wait_until_evicted() => Err(anonymous_request_limit_error()),
+            response = response => response,
+            () = permit.wait_until_evicted() => Err(anonymous_request_limit_error()),
         }
     }
 
     /// Logs the sender of an undecodable message, which no node of the swarm would send.
-    fn log_malformed_request(&self, answer: &Response<Body>, call: &IncomingCall) {
-        let status = Status::from_header_map(answer.headers()).filter(|status| status.code() == Code::Internal);
-        if let Some(status) = status.filter(|_| !answer.headers().contains_key(KIND_METADATA)) {
-            // What exactly is wrong with it may be another thing each time.
+    fn log_malformed_request(&self, response: &Response<Body>, call: &IncomingCall) {
+        let status = Status::from_header_map(response.headers()).filter(|status| status.code() == Code::Internal);
+        if let Some(status) = status.filter(|_| !response.headers().contains_key(KIND_METADATA)) {
+            // Drop the details, which may differ on every request and would defeat the throttle.
             let reason = status.message().split(':').next().unwrap_or_default();
-            call.log_rejection(&Status::internal(reason), &self.complaints);
+            call.log_rejection(&Status::internal(reason), &self.log_throttle);
         }
     }
 
     /// Handles an authorized request locally or forwards it to the leader.
     async fn route_request(&self, mut request: Request<Body>, call: &IncomingCall) -> Result<Response<Body>, Status> {
-        if call.place == HandledBy::Here {
-            return call_local_routes(self.here.clone(), request).await;
+        if call.handled_by == HandledBy::Here {
+            return call_local_routes(self.local_routes.clone(), request).await;
         }
         if !is_streaming_method(&call.path) {
             return self.route_unary_request(request, call).await;
@@ -188,8 +190,8 @@ impl Inner {
             Leader::Here(routes) => self.handle_as_leader(routes, request, call).await,
             Leader::There(addr, _) => {
                 request.headers_mut().insert(CALLER, call.encode_caller_header()?);
-                let answer = self.forward_to_leader(request, &addr, deadline).await;
-                answer.map_err(|error| match call.path == OPEN_TUNNEL {
+                let response = self.forward_to_leader(request, &addr, deadline).await;
+                response.map_err(|error| match call.path == OPEN_TUNNEL {
                     true => error.into_status(self.no_leader_error(Some(addr.as_str()))),
                     false => error.into_status(self.no_session_error(&addr)),
                 })
@@ -205,7 +207,7 @@ impl Inner {
         call: &IncomingCall,
     ) -> Result<Response<Body>, Status> {
         call.authorize_by_current_role(&self.raft.view())
-            .inspect_err(|status| call.log_rejection(status, &self.complaints))?;
+            .inspect_err(|status| call.log_rejection(status, &self.log_throttle))?;
         call_local_routes(routes, request).await
     }
 
@@ -216,10 +218,10 @@ impl Inner {
         let message = self.read_body(body, REQUEST_BYTES_MAX).await?;
         let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
         if !call.passed_on {
-            let name = HeaderValue::try_from(self.chance.id()).map_err(|error| Status::internal(error.to_string()))?;
+            let name = HeaderValue::try_from(self.rng.id()).map_err(|error| Status::internal(error.to_string()))?;
             parts.headers.insert(REQUEST_METADATA, name);
         }
-        // Once a leader may have carried it out, no later refusal says that nothing was changed.
+        // Once a leader may have applied the request, no later error may claim that nothing was changed.
         let mut touched = false;
         loop {
             let found = self
@@ -228,7 +230,7 @@ impl Inner {
                 .map_err(|status| clear_safe_to_resend_marker(status, touched))?;
             let body = Body::new(Full::new(message.clone()));
             let mut tried = None;
-            let answer = match found {
+            let outcome = match found {
                 // It may since have been retried under another leader, and answered there.
                 Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
                     return Err(missing_leader_error().mark_safe_to_resend().into());
@@ -242,21 +244,21 @@ impl Inner {
                 Leader::There(addr, term) => {
                     parts.headers.insert(TERM_METADATA, term.into());
                     parts.headers.insert(CALLER, call.encode_caller_header()?);
-                    let answer =
+                    let outcome =
                         self.forward_to_leader(Request::from_parts(parts.clone(), body), &addr, deadline).await;
                     tried = Some(addr);
                     parts.headers.remove(CALLER);
                     parts.headers.remove(TERM_METADATA);
-                    answer
+                    outcome
                 }
             };
             // Only the manager that first received the request retries it.
-            let again = !call.passed_on && self.clock.instant() < deadline;
-            match answer {
-                Ok(response) if again && response.headers().contains_key(UNTOUCHED_METADATA) => {}
+            let may_retry = !call.passed_on && self.clock.instant() < deadline;
+            match outcome {
+                Ok(response) if may_retry && response.headers().contains_key(UNTOUCHED_METADATA) => {}
                 // Treated as a lost response: the next leader finds the outcome by the request ID.
                 Ok(response)
-                    if again
+                    if may_retry
                         && is_no_quorum_response(response.headers())
                         && ForwardFailure::Unknown.is_safe_to_retry(call) =>
                 {
@@ -265,19 +267,19 @@ impl Inner {
                 Ok(mut response) => {
                     touched |= !response.headers().contains_key(UNTOUCHED_METADATA);
                     if is_no_quorum_response(response.headers())
-                        && let Some(words) = self.raft.unavailable_reason()
+                        && let Some(explanation) = self.raft.unavailable_reason()
                     {
                         return Err(clear_safe_to_resend_marker(
-                            Error::new(ErrorKind::NoQuorum, words).mark_safe_to_resend().into(),
+                            Error::new(ErrorKind::NoQuorum, explanation).mark_safe_to_resend().into(),
                             touched,
                         ));
                     }
                     // The last known leader cannot tell why this manager still sends it requests.
                     if response.headers().contains_key(UNTOUCHED_METADATA)
-                        && let Some(words) = self.raft.blocked_port_message(None)
+                        && let Some(explanation) = self.raft.blocked_port_message(None)
                     {
                         return Err(clear_safe_to_resend_marker(
-                            Error::new(ErrorKind::NoQuorum, words).mark_safe_to_resend().into(),
+                            Error::new(ErrorKind::NoQuorum, explanation).mark_safe_to_resend().into(),
                             touched,
                         ));
                     }
@@ -286,7 +288,7 @@ impl Inner {
                     }
                     return Ok(response);
                 }
-                Err(undelivered) if again && undelivered.is_safe_to_retry(call) => {
+                Err(undelivered) if may_retry && undelivered.is_safe_to_retry(call) => {
                     touched |= matches!(undelivered, ForwardFailure::Unknown);
                 }
                 Err(error) => {
@@ -337,27 +339,27 @@ impl Inner {
                 changed.ok()?;
             }
         };
-        let left = deadline.saturating_duration_since(self.clock.instant());
-        let found = self.clock.timeout(left, wait).await;
+        let remaining = deadline.saturating_duration_since(self.clock.instant());
+        let found = self.clock.timeout(remaining, wait).await;
         found.ok().flatten().ok_or_else(|| self.no_leader_error(None).mark_safe_to_resend().into())
     }
 
     /// The error for a missing leader. It avoids advising swarm recovery when the cause is only a closed port, a
     /// refused certificate or one bad disk.
     fn no_leader_error(&self, tried: Option<&str>) -> Error {
-        let words = self
+        let message = self
             .raft
             .unavailable_reason()
             .or_else(|| self.raft.blocked_port_message(tried))
             .or_else(|| self.raft.refusal_message())
             .or_else(|| Some(format!("{NO_LEADER} {}", self.raft.moved_address_message()?)));
-        words.map_or_else(missing_leader_error, |words| Error::new(ErrorKind::NoQuorum, words))
+        message.map_or_else(missing_leader_error, |message| Error::new(ErrorKind::NoQuorum, message))
     }
 
     /// The same for nodes. They reconnect as soon as a leader dies, while it still counts as reachable.
     fn no_session_error(&self, tried: &str) -> Error {
-        let words = self.raft.leader_unreachable_message(tried);
-        words.map_or_else(|| self.no_leader_error(None), |words| Error::new(ErrorKind::NoQuorum, words))
+        let message = self.raft.leader_unreachable_message(tried);
+        message.map_or_else(|| self.no_leader_error(None), |message| Error::new(ErrorKind::NoQuorum, message))
     }
 
     /// Returns at `deadline` or later, once `channel` stops responding: a responsive leader may take its time. Without
@@ -366,7 +368,7 @@ impl Inner {
     async fn wait_until_unresponsive(&self, channel: Channel, deadline: Instant) {
         let limit = self.timing.keepalive_timeout();
         self.clock.sleep(deadline.saturating_duration_since(self.clock.instant() + limit)).await;
-        // A failure is the request's, too, which knows better whether it was sent.
+        // Only a timeout counts: any other failure also hits the request, which knows better whether it was sent.
         while self.clock.timeout(limit, manager_responds(channel.clone())).await.is_ok() {
             self.clock.sleep(self.timing.keepalive_interval()).await;
         }
@@ -385,13 +387,13 @@ impl Inner {
         let mut leadership = self.leadership.clone();
         let replaced = async {
             let is_another = |now: &Leadership| now.leading || now.leader.as_ref().is_some_and(|l| l.addr != addr);
-            // Without a sender there is no raft any more either.
+            // If the sender is gone, Raft has stopped too.
             let _ = leadership.wait_for(is_another).await;
-            // If it lives, it says what became of the request.
+            // If the old leader is alive, give it time to report the request's outcome.
             self.clock.sleep(self.timing.follower_response_timeout()).await;
         };
         let silent = self.wait_until_unresponsive(channel.clone(), deadline);
-        // Not cancel safe, nor meant to be: when another manager leads, the old one's answer may never come.
+        // Deliberately not cancel safe: after a leader change, the old leader's response may never arrive.
         let result = tokio::select! {
             result = channel.oneshot(request) => result,
             () = silent => return Err(ForwardFailure::Unknown),
@@ -425,7 +427,7 @@ fn clear_safe_to_resend_marker(mut status: Status, touched: bool) -> Status {
 enum ForwardFailure {
     /// It was not delivered.
     Never,
-    /// It may have been carried out.
+    /// The request may have been applied.
     Unknown,
 }
 
@@ -445,10 +447,10 @@ impl ForwardFailure {
             || call.path.starts_with("/skep.v1.TraefikImport/")
     }
 
-    fn into_status(self, why: Error) -> Status {
+    fn into_status(self, error: Error) -> Status {
         match self {
-            Self::Never => why.mark_safe_to_resend().into(),
-            Self::Unknown => why.into(),
+            Self::Never => error.mark_safe_to_resend().into(),
+            Self::Unknown => error.into(),
         }
     }
 }
@@ -509,13 +511,13 @@ fn uses_unknown_fields(path: &str, framed: &Bytes) -> bool {
 fn has_unknown_fields<M: Message + Default>(framed: &Bytes) -> bool {
     let message = framed.slice(PREFIX_BYTES.min(framed.len())..);
     let length = message.len();
-    M::decode(message).is_ok_and(|known| known.encoded_len() < length)
+    M::decode(message).is_ok_and(|decoded| decoded.encoded_len() < length)
 }
 
 /// The kind of connection over which a method is forwarded.
 pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
-    let read_by_somebody = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
-    if read_by_somebody || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
+    let is_user_stream = ["/skep.v1.Control/ServiceLogs", "/skep.v1.Control/WatchEvents"].contains(&path);
+    if is_user_stream || matches!(path, OPEN_TUNNEL | "/skep.v1.LogBroker/ServeTunnel") {
         return ConnectionKind::Alone;
     }
     let is_output = path.starts_with("/skep.v1.LogBroker/") || path.starts_with("/skep.v1.Control/Watch");
@@ -526,18 +528,18 @@ pub(super) fn connection_kind_for_method(path: &str) -> ConnectionKind {
 fn failed_before_sending(error: &tonic::transport::Error) -> bool {
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
     let mut causes = causes.map(|cause| (cause.is::<tonic::ConnectError>(), cause.downcast_ref::<hyper::Error>()));
-    causes.any(|(not_made, closed)| not_made || closed.is_some_and(hyper::Error::is_canceled))
+    causes.any(|(connect_failed, closed)| connect_failed || closed.is_some_and(hyper::Error::is_canceled))
 }
 
 /// Whether the responding manager does not know the method. A known but unsupported operation carries an error kind.
-fn is_unknown_method(answer: &HeaderMap) -> bool {
+fn is_unknown_method(headers: &HeaderMap) -> bool {
     let is_unimplemented = |status: Status| status.code() == Code::Unimplemented;
-    !answer.contains_key(KIND_METADATA) && Status::from_header_map(answer).is_some_and(is_unimplemented)
+    !headers.contains_key(KIND_METADATA) && Status::from_header_map(headers).is_some_and(is_unimplemented)
 }
 
 /// Whether the response reports that the manager has no quorum.
-pub(super) fn is_no_quorum_response(answer: &HeaderMap) -> bool {
-    answer.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
+pub(super) fn is_no_quorum_response(headers: &HeaderMap) -> bool {
+    headers.get(KIND_METADATA).is_some_and(|kind| kind.as_bytes() == ErrorKind::NoQuorum.name().as_bytes())
 }
 
 async fn call_local_routes(routes: Routes, request: Request<Body>) -> Result<Response<Body>, Status> {
@@ -563,19 +565,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_change_by_a_user_is_looked_at_for_parts_of_a_later_release() {
+    fn mutating_control_rpcs_are_checked_for_unknown_fields() {
         let lines = include_str!("../../proto/control.proto").lines();
         let service = lines.skip_while(|line| *line != "service Control {").take_while(|line| *line != "}");
         let calls: Vec<&str> = service.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
         assert!(calls.contains(&"CreateService"));
-        // Field 2047 is 1.
+        // A message with the unknown field 2047 set to 1.
         let later = Bytes::from_static(&[0, 0, 0, 0, 3, 0xf8, 0x7f, 1]);
         for call in calls {
             let path = format!("/skep.v1.Control/{call}");
-            let looks =
+            let is_read_only =
                 ["Get", "List", "Watch", "ServiceLogs", "SaveSnapshot"].iter().any(|verb| call.starts_with(verb));
-            let does_without = looks || call.ends_with("Attachment") || is_streaming_method(&path);
-            assert_eq!(uses_unknown_fields(&path, &later), !does_without, "{call}");
+            let is_exempt = is_read_only || call.ends_with("Attachment") || is_streaming_method(&path);
+            assert_eq!(uses_unknown_fields(&path, &later), !is_exempt, "{call}");
         }
     }
 }

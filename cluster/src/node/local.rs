@@ -91,40 +91,40 @@ pub(super) enum StartResponder {
 impl StartResponder {
     pub(super) fn send_error(&self, error: &NodeError) {
         match self {
-            Self::Init(answer) => answer.send_error(error),
-            Self::Join(answer) => answer.send_error(error),
+            Self::Init(responder) => responder.send_error(error),
+            Self::Join(responder) => responder.send_error(error),
         }
     }
 }
 
 impl From<Responder<InitResponse>> for StartResponder {
-    fn from(answer: Responder<InitResponse>) -> Self {
-        Self::Init(answer)
+    fn from(responder: Responder<InitResponse>) -> Self {
+        Self::Init(responder)
     }
 }
 
 impl From<Responder<JoinResponse>> for StartResponder {
-    fn from(answer: Responder<JoinResponse>) -> Self {
-        Self::Join(answer)
+    fn from(responder: Responder<JoinResponse>) -> Self {
+        Self::Join(responder)
     }
 }
 
 /// A command for the node's main loop, which runs them one at a time.
 pub(super) enum Command {
-    Init { request: Box<InitRequest>, answer: Responder<InitResponse> },
-    Join { request: JoinRequest, answer: Responder<JoinResponse> },
-    Leave { force: bool, answer: Responder<LeaveResponse> },
-    Unlock { key: String, answer: Responder<UnlockResponse> },
+    Init { request: Box<InitRequest>, responder: Responder<InitResponse> },
+    Join { request: JoinRequest, responder: Responder<JoinResponse> },
+    Leave { force: bool, responder: Responder<LeaveResponse> },
+    Unlock { key: String, responder: Responder<UnlockResponse> },
 }
 
 impl Command {
     /// The request's span, in which the command runs.
     pub(super) fn span(&self) -> tracing::Span {
         match self {
-            Self::Init { answer, .. } => answer.span.clone(),
-            Self::Join { answer, .. } => answer.span.clone(),
-            Self::Leave { answer, .. } => answer.span.clone(),
-            Self::Unlock { answer, .. } => answer.span.clone(),
+            Self::Init { responder, .. } => responder.span.clone(),
+            Self::Join { responder, .. } => responder.span.clone(),
+            Self::Leave { responder, .. } => responder.span.clone(),
+            Self::Unlock { responder, .. } => responder.span.clone(),
         }
     }
 }
@@ -148,29 +148,29 @@ pub(super) enum SwarmStatus {
 pub(super) struct LocalService {
     commands: mpsc::Sender<Command>,
     /// `None` while a newly started agent restores the node's state.
-    standing: watch::Sender<Option<SwarmStatus>>,
+    status: watch::Sender<Option<SwarmStatus>>,
 }
 
 impl LocalService {
-    pub(super) fn new(commands: mpsc::Sender<Command>, vitals: Vitals) -> Self {
-        Self { commands, standing: vitals.0 }
+    pub(super) fn new(commands: mpsc::Sender<Command>, health: Vitals) -> Self {
+        Self { commands, status: health.0 }
     }
 
     /// Publishes a new membership status.
-    pub(super) fn set_swarm_status(&self, standing: SwarmStatus) {
-        self.standing.send_replace(Some(standing));
+    pub(super) fn set_swarm_status(&self, status: SwarmStatus) {
+        self.status.send_replace(Some(status));
     }
 
     async fn swarm_status(&self) -> SwarmStatus {
-        let mut standing = self.standing.subscribe();
+        let mut status = self.status.subscribe();
         // The sender lives as long as this service.
-        standing.wait_for(Option::is_some).await.ok().and_then(|known| known.clone()).unwrap_or_default()
+        status.wait_for(Option::is_some).await.ok().and_then(|current| current.clone()).unwrap_or_default()
     }
 
     async fn send_command<T>(&self, command: impl FnOnce(Responder<T>) -> Command) -> Result<Response<T>, Status> {
-        let (answer, receiver) = Responder::new();
+        let (responder, receiver) = Responder::new();
         let stopping = || Status::unavailable("the agent is stopping");
-        self.commands.send(command(answer)).await.map_err(|_| stopping())?;
+        self.commands.send(command(responder)).await.map_err(|_| stopping())?;
         receiver.await.map_err(|_| stopping())?.map(Response::new)
     }
 }
@@ -180,8 +180,8 @@ fn to_grpc_status(error: &NodeError) -> Status {
     Error::new(error.kind(), crate::error::format_error_chain(error)).into()
 }
 
-fn error_status(kind: ErrorKind, words: &str) -> Status {
-    Error::new(kind, words).into()
+fn error_status(kind: ErrorKind, message: &str) -> Status {
+    Error::new(kind, message).into()
 }
 
 #[tonic::async_trait]
@@ -202,19 +202,19 @@ impl Local for LocalService {
     }
 
     async fn init(&self, request: Request<InitRequest>) -> Result<Response<InitResponse>, Status> {
-        self.send_command(|answer| Command::Init { request: Box::new(request.into_inner()), answer }).await
+        self.send_command(|responder| Command::Init { request: Box::new(request.into_inner()), responder }).await
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        self.send_command(|answer| Command::Join { request: request.into_inner(), answer }).await
+        self.send_command(|responder| Command::Join { request: request.into_inner(), responder }).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
-        self.send_command(|answer| Command::Leave { force: request.into_inner().force, answer }).await
+        self.send_command(|responder| Command::Leave { force: request.into_inner().force, responder }).await
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        self.send_command(|answer| Command::Unlock { key: request.into_inner().unlock_key, answer }).await
+        self.send_command(|responder| Command::Unlock { key: request.into_inner().unlock_key, responder }).await
     }
 
     async fn quorum(&self, _request: Request<QuorumRequest>) -> Result<Response<QuorumResponse>, Status> {
@@ -240,7 +240,7 @@ fn rewrite_not_manager_error(response: HttpResponse<Body>) -> Result<HttpRespons
     }
 }
 
-/// Serves the socket until `stop`. It exists when this returns; the returned future does the serving.
+/// Binds the control socket, and returns a future that serves it until `stop`.
 ///
 /// # Errors
 /// If the socket cannot be made.
@@ -260,16 +260,16 @@ pub(super) fn serve_control_socket(
     // The gap between the two calls is harmless: only the owner can enter the directory.
     let listener = UnixListener::bind(&path).map_err(file_error("listen on", &path))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(file_error("protect", &path))?;
-    let entrance = SocketRouter { routes: Routes::new(LocalServer::new(service.clone())).prepare(), service };
+    let router = SocketRouter { routes: Routes::new(LocalServer::new(service.clone())).prepare(), service };
     Ok(async move {
         let serving = Server::builder().serve_with_incoming_shutdown(
-            entrance,
+            router,
             UnixListenerStream::new(listener),
             stop.clone().cancelled_owned(),
         );
         let ended = async {
             stop.cancelled().await;
-            // An answer under way gets out; a client that watches something is cut off.
+            // Let in-flight responses finish; clients with watch streams are then disconnected.
             clock.sleep(SHUTDOWN_GRACE).await;
         };
         // Cancel safe: whatever is left undone ends with the process.
@@ -312,8 +312,8 @@ impl SocketRouter {
         let path = request.uri().path();
         if path.starts_with("/skep.v1.Local/") {
             let span = request_span(&request);
-            let answer = async move { self.routes.oneshot(request).await.map(record_error_in_span) };
-            return match answer.instrument(span).await {
+            let reply = async move { self.routes.oneshot(request).await.map(record_error_in_span) };
+            return match reply.instrument(span).await {
                 Ok(response) => Ok(response),
                 Err(never) => match never {},
             };
@@ -354,22 +354,22 @@ impl SocketRouter {
         if is_for_other_node {
             let node =
                 request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
-            let answer = active.channel_to_node(&node).await?.oneshot(request).await;
-            return Ok(answer
+            let reply = active.channel_to_node(&node).await?.oneshot(request).await;
+            return Ok(reply
                 .map_err(|error| Status::unavailable(crate::error::format_error_chain(&error)))?
                 .map(Body::new));
         }
         if allows_failover(path)
-            && let Some(words) = active.manager_fallback_reason()
+            && let Some(fallback_reason) = active.manager_fallback_reason()
         {
-            let hindered = || error_status(ErrorKind::NotAManager, &words);
+            let hindered = || error_status(ErrorKind::NotAManager, &fallback_reason);
             let channel = active
                 .managers()
                 .current_manager_channel(connection_kind_for_method(path))
                 .await
                 .map_err(|_| hindered())?;
-            let answer = channel.oneshot(request).await.ok().filter(|answer| !is_no_quorum_response(answer.headers()));
-            return rewrite_not_manager_error(answer.ok_or_else(hindered)?.map(Body::new));
+            let reply = channel.oneshot(request).await.ok().filter(|reply| !is_no_quorum_response(reply.headers()));
+            return rewrite_not_manager_error(reply.ok_or_else(hindered)?.map(Body::new));
         }
         if let Some(mut gate) = active.leader_proxy() {
             // A client that can open this socket is root on a manager.
@@ -389,11 +389,11 @@ impl SocketRouter {
             .current_manager_channel(ConnectionKind::Calls)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        let answer = channel.oneshot(request).await.map_err(|error| {
+        let reply = channel.oneshot(request).await.map_err(|error| {
             managers.fail_over();
             Status::unavailable(crate::error::format_error_chain(&error))
         })?;
-        Ok(answer.map(Body::new))
+        Ok(reply.map(Body::new))
     }
 }
 
@@ -404,12 +404,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_user_on_a_node_that_was_demoted_reads_of_workers() {
+    fn demoted_node_reports_standard_not_a_manager_error() {
         let refused =
             crate::error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, "in whatever words");
-        let told = rewrite_not_manager_error(refused.into_http()).err();
-        assert_eq!(told.as_ref().map(Status::message), Some(NO_MANAGER));
-        assert_eq!(told.as_ref().map(error_kind_of_status), Some(ErrorKind::NotAManager));
+        let rewritten = rewrite_not_manager_error(refused.into_http()).err();
+        assert_eq!(rewritten.as_ref().map(Status::message), Some(NO_MANAGER));
+        assert_eq!(rewritten.as_ref().map(error_kind_of_status), Some(ErrorKind::NotAManager));
         let other = Status::permission_denied("node n was removed from the swarm");
         assert!(rewrite_not_manager_error(other.into_http()).is_ok());
         assert!(rewrite_not_manager_error(HttpResponse::new(Body::empty())).is_ok());

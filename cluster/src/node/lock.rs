@@ -30,10 +30,10 @@ pub(super) async fn run_autolock_sync(
         member = membership.wait_for(|now| *now == Membership::Member) => if member.is_err() { return },
     }
     let mut views = raft.watch();
-    let mut settled = false;
+    let mut in_sync = false;
     loop {
         let view = views.borrow_and_update().clone();
-        let followed = sync_autolock(&raft, &parts, &view, &mut settled).await;
+        let followed = sync_autolock(&raft, &parts, &view, &mut in_sync).await;
         let failed = followed.is_err();
         if let Err(error) = followed {
             tracing::error!(
@@ -42,8 +42,8 @@ pub(super) async fn run_autolock_sync(
             );
         }
         drop(view);
-        parts.surroundings.clock.sleep(STORE_POLL_MIN_INTERVAL).await;
-        let pause = parts.surroundings.clock.sleep(parts.timing.scaled_millis(5000));
+        parts.env.clock.sleep(STORE_POLL_MIN_INTERVAL).await;
+        let pause = parts.env.clock.sleep(parts.timing.scaled_millis(5000));
         // Cancel safe: all arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
@@ -53,31 +53,31 @@ pub(super) async fn run_autolock_sync(
     }
 }
 
-/// Applies the setting in `view` and, until `settled`, finishes work that a crash interrupted.
+/// Applies the setting in `view` and, until `in_sync`, finishes work that a crash interrupted.
 async fn sync_autolock(
     raft: &Arc<RaftNode>,
     parts: &ManagerDeps,
     view: &View,
-    settled: &mut bool,
+    in_sync: &mut bool,
 ) -> Result<(), NodeError> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let keys = parts.files.keys();
     let is_due = if keys.is_autolock_enabled() && keys.autolock_version() == 0 {
         // This lock stems from a discarded Raft log. Any setting replaces it, even "unlocked", so ignore views that
         // predate this member.
-        let own = view.nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
-        own.is_some_and(|status| status.raft_id == raft.id())
+        let local_status = view.nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.as_ref());
+        local_status.is_some_and(|status| status.raft_id == raft.id())
     } else {
         cluster.unlock_version > keys.autolock_version()
     };
-    let wanted = is_due.then(|| Autolock::from_cluster(cluster)).transpose()?;
-    *settled = wanted.is_none() && (*settled || parts.files.is_autolock_applied()?);
-    if *settled {
+    let desired = is_due.then(|| Autolock::from_cluster(cluster)).transpose()?;
+    *in_sync = desired.is_none() && (*in_sync || parts.files.is_autolock_applied()?);
+    if *in_sync {
         return Ok(());
     }
     let was_locked = keys.is_autolock_enabled();
     let (writer, files) = (raft.clone(), parts.files.clone());
-    let written = run_blocking(move || reencrypt_node_files(&writer, &files, wanted)).await;
+    let written = run_blocking(move || reencrypt_node_files(&writer, &files, desired)).await;
     written.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
     tracing::info!(
         locked = keys.is_autolock_enabled(),
@@ -85,15 +85,15 @@ async fn sync_autolock(
         "re-encrypted this manager's keys"
     );
     if keys.is_autolock_enabled() && !was_locked {
-        // The private key was in the clear, too.
+        // Renew the certificate: its private key was also stored unencrypted.
         parts.fresh_certificate.notify_one();
     }
     Ok(())
 }
 
 /// Re-encrypts the node's files. After every step they can still be decrypted with the key file.
-fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, wanted: Option<Autolock>) -> Result<(), NodeError> {
-    if let Some(lock) = wanted {
+fn reencrypt_node_files(raft: &RaftNode, files: &NodeFiles, desired: Option<Autolock>) -> Result<(), NodeError> {
+    if let Some(lock) = desired {
         files.keys().set_autolock(lock, &files.upgrade_snapshots())?;
     }
     files.reencrypt_certificate()?;

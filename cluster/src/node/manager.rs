@@ -76,7 +76,7 @@ pub(super) struct ManagerDeps {
     /// The client for external certificate authorities.
     pub outside: ExternalCaClient,
     pub timing: Timing,
-    pub surroundings: AgentEnv,
+    pub env: AgentEnv,
     /// The file system that holds the Raft files.
     pub disk: Arc<dyn FileSystem>,
     /// Log entries between snapshots, until the swarm's setting is known.
@@ -125,11 +125,11 @@ impl Manager {
             addr: parts.state.advertise_addr.clone(),
             peers: parts.peers.clone(),
             timing: parts.timing,
-            surroundings: parts.surroundings.clone(),
+            env: parts.env.clone(),
             snapshot_interval: parts.snapshot_interval,
         })
         .await?;
-        // Not while a former log is there, whose snapshot may be from before the lock.
+        // Skip this while an old log exists, whose snapshot may predate autolock.
         if first.is_none()
             && raft.started_with_empty_log()
             && parts.files.keys().autolock_version() != 0
@@ -141,24 +141,24 @@ impl Manager {
         let stop = CancellationToken::new();
         let tasks = TaskGroup::new(stop.clone());
         let (leading_sender, leading) = watch::channel(None);
-        let ca = CaService::new(raft.clone(), parts.surroundings.clone(), parts.files.read_root_ca_pem()?);
+        let ca = CaService::new(raft.clone(), parts.env.clone(), parts.files.read_root_ca_pem()?);
         let ca = ca.with_external_ca(parts.outside.clone());
-        let here = Routes::new(CaServer::new(ca))
+        let local_routes = Routes::new(CaServer::new(ca))
             .add_service(raft.grpc_service().into_server())
             .add_service(RaftMembershipServer::new(MembershipService::new(raft.clone())));
-        let gate = LeaderProxy::new(raft.clone(), &parts, here.prepare(), leading);
+        let gate = LeaderProxy::new(raft.clone(), &parts, local_routes.prepare(), leading);
         let initialized = first.is_some();
         if initialized {
             raft.initialize_single_member_cluster().await?;
         }
         let membership = watch::Sender::new(Membership::Joining(String::new()));
-        let known = initialized || !raft.started_with_empty_log();
+        let has_state = initialized || !raft.started_with_empty_log();
         let (refusal, unannounced) = watch::channel(String::new());
         let (failures, term_failure) = watch::channel(None);
         let (monitors, problems) = watch::channel(None);
         tasks.spawn_finite(
             "raft membership task",
-            join_raft(raft.clone(), parts.clone(), known, membership.clone(), refusal, stop.clone()),
+            join_raft(raft.clone(), parts.clone(), has_state, membership.clone(), refusal, stop.clone()),
         );
         tasks.spawn(
             "autolock task",
@@ -171,11 +171,11 @@ impl Manager {
         Ok(Arc::new(Self { raft, gate, stop, tasks, term_failure, problems, parts, membership, unannounced }))
     }
 
-    /// Serves the port.
+    /// Serves the manager's TCP port.
     pub(super) fn serve_manager_port(&self, listener: TcpListener) {
         let (parts, gate, stop) = (self.parts.clone(), self.gate.clone(), self.stop.child_token());
         self.tasks.spawn("server on the manager's port", async move {
-            let clock = parts.surroundings.clock;
+            let clock = parts.env.clock;
             if let Err(error) =
                 transport::serve_grpc_over_tls(listener, parts.tls, parts.timing, clock, gate, stop).await
             {
@@ -214,15 +214,15 @@ impl Manager {
 
     /// Asks the leader again if its record of the node does not list this Raft member: the local Raft files may predate
     /// a demotion and re-promotion.
-    pub(super) async fn verify_raft_membership(&self, named: Option<&ManagerStatus>) {
-        let doubtful = named.is_none_or(|status| status.raft_id != self.raft.id());
+    pub(super) async fn verify_raft_membership(&self, recorded: Option<&ManagerStatus>) {
+        let doubtful = recorded.is_none_or(|status| status.raft_id != self.raft.id());
         if !doubtful || *self.membership.borrow() != Membership::Member {
             return;
         }
-        let asking = request_raft_join(&self.raft, &self.parts);
-        let asked = self.parts.surroundings.clock.timeout(self.parts.timing.request_timeout(), asking).await;
-        let leads = self.raft.leadership().borrow().leading;
-        if asked.is_ok_and(|answer| answer.is_err_and(|status| must_rejoin_raft(&status, leads))) {
+        let join = request_raft_join(&self.raft, &self.parts);
+        let outcome = self.parts.env.clock.timeout(self.parts.timing.request_timeout(), join).await;
+        let is_leader = self.raft.leadership().borrow().leading;
+        if outcome.is_ok_and(|response| response.is_err_and(|status| must_rejoin_raft(&status, is_leader))) {
             self.membership.send_replace(Membership::Removed);
         }
     }
@@ -236,7 +236,7 @@ impl Manager {
     pub(super) fn term_error(&self) -> Option<String> {
         let failure = self.term_failure.borrow();
         let TermFailure { reason, time } = failure.as_ref()?;
-        let age = self.parts.surroundings.clock.instant().saturating_duration_since(*time);
+        let age = self.parts.env.clock.instant().saturating_duration_since(*time);
         (age < self.parts.timing.scaled_millis(TERM_FAILURE_REPORT_MS))
             .then(|| format!("this manager ended its term as leader because {reason}; see the agent's log"))
     }
@@ -252,15 +252,15 @@ impl Manager {
 async fn join_raft(
     raft: Arc<RaftNode>,
     parts: ManagerDeps,
-    known: bool,
+    has_state: bool,
     membership: watch::Sender<Membership>,
     refusal: watch::Sender<String>,
     stop: CancellationToken,
 ) {
     let votes = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.voter);
-    let patience = if known { parts.timing.request_timeout() } else { Duration::ZERO };
-    let clock = parts.surroundings.clock.clone();
-    let begun = clock.instant();
+    let grace_period = if has_state { parts.timing.request_timeout() } else { Duration::ZERO };
+    let clock = parts.env.clock.clone();
+    let started = clock.instant();
     loop {
         if votes() {
             membership.send_replace(Membership::Member);
@@ -268,8 +268,8 @@ async fn join_raft(
             refusal.send_replace(String::new());
             return report_storage_errors(&raft, &parts, &stop).await;
         }
-        let patient = clock.instant().saturating_duration_since(begun) < patience;
-        if !patient && let Err(status) = request_raft_join(&raft, &parts).await {
+        let in_grace_period = clock.instant().saturating_duration_since(started) < grace_period;
+        if !in_grace_period && let Err(status) = request_raft_join(&raft, &parts).await {
             if is_member_removed_error(&status) {
                 membership.send_replace(Membership::Removed);
                 return;
@@ -279,7 +279,7 @@ async fn join_raft(
             membership.send_replace(Membership::Joining(reason));
             parts.managers.fail_over();
         }
-        let pause = if patient || votes() { 20 } else { 500 };
+        let pause = if in_grace_period || votes() { 20 } else { 500 };
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
@@ -298,13 +298,13 @@ async fn announce_address(
     let addr = &parts.state.advertise_addr;
     let is_known = || raft.members().iter().any(|member| member.raft_id == raft.id() && member.addr == *addr);
     while !is_known() {
-        let told = if raft.leadership().borrow().leading {
+        let announced = if raft.leadership().borrow().leading {
             let node = Node { node_id: parts.state.node_id.clone(), addr: addr.clone() };
             raft.add_member(raft.id(), node).await.map_err(|error| error.to_string())
         } else {
             request_raft_join(raft, parts).await.map_err(|status| transport::describe_status(&status))
         };
-        match told {
+        match announced {
             Ok(()) => tracing::info!(addr, "announced this manager's new address"),
             Err(reason) => {
                 tracing::warn!(addr, reason, "cannot announce this manager's new address yet");
@@ -318,7 +318,7 @@ async fn announce_address(
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = parts.surroundings.clock.sleep(parts.timing.scaled_millis(500)) => {}
+            () = parts.env.clock.sleep(parts.timing.scaled_millis(500)) => {}
         }
     }
 }
@@ -326,11 +326,13 @@ async fn announce_address(
 /// Reports to the leader why this manager cannot write, and when it can again.
 async fn report_storage_errors(raft: &RaftNode, parts: &ManagerDeps, stop: &CancellationToken) {
     loop {
-        let trouble = raft.storage_error().unwrap_or_default();
-        let noted = raft.view().nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
+        let current_error = raft.storage_error().unwrap_or_default();
+        let recorded =
+            raft.view().nodes().get(parts.state.node_id.as_str()).and_then(|node| node.manager_status.clone());
         // A leader reports its own error when queried: it may be unable to store it.
-        let is_news = noted.is_some_and(|noted| noted.trouble != trouble) && !raft.leadership().borrow().leading;
-        if is_news && let Err(status) = request_raft_join(raft, parts).await {
+        let should_report =
+            recorded.is_some_and(|recorded| recorded.trouble != current_error) && !raft.leadership().borrow().leading;
+        if should_report && let Err(status) = request_raft_join(raft, parts).await {
             tracing::debug!(
                 reason = transport::describe_status(&status),
                 "cannot report this manager's storage error to the leader"
@@ -339,7 +341,7 @@ async fn report_storage_errors(raft: &RaftNode, parts: &ManagerDeps, stop: &Canc
         // Cancel safe: both arms only wait.
         tokio::select! {
             () = stop.cancelled() => return,
-            () = parts.surroundings.clock.sleep(parts.timing.scaled_millis(2000)) => {}
+            () = parts.env.clock.sleep(parts.timing.scaled_millis(2000)) => {}
         }
     }
 }
@@ -349,8 +351,8 @@ fn is_member_removed_error(status: &tonic::Status) -> bool {
 }
 
 /// A leader was not removed: it has formed a cluster of its own, and the rejection comes from the managers it left.
-fn must_rejoin_raft(refusal: &tonic::Status, leads: bool) -> bool {
-    !leads && is_member_removed_error(refusal)
+fn must_rejoin_raft(refusal: &tonic::Status, is_leader: bool) -> bool {
+    !is_leader && is_member_removed_error(refusal)
 }
 
 async fn request_raft_join(raft: &RaftNode, parts: &ManagerDeps) -> Result<(), tonic::Status> {
@@ -366,8 +368,8 @@ async fn request_raft_join(raft: &RaftNode, parts: &ManagerDeps) -> Result<(), t
         level: LEVEL,
     });
     request.set_timeout(parts.timing.manager_catch_up_timeout());
-    let answer = RaftMembershipClient::new(channel).join_raft(request).await?.into_inner();
-    let members = answer.members.into_iter();
+    let response = RaftMembershipClient::new(channel).join_raft(request).await?.into_inner();
+    let members = response.members.into_iter();
     parts
         .managers
         .set_managers(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
@@ -404,7 +406,7 @@ async fn run_leadership_loop(
                 error = crate::error::format_error_chain(error.as_ref()),
                 "won the leader election, but cannot act as leader yet"
             );
-            parts.surroundings.clock.sleep(parts.timing.scaled_millis(200)).await;
+            parts.env.clock.sleep(parts.timing.scaled_millis(200)).await;
             continue;
         }
         tracing::info!("this manager leads");
@@ -425,7 +427,7 @@ async fn run_leadership_loop(
         monitors.send_replace(None);
         if let Some(reason) = failure.clone() {
             tracing::error!(reason, "this manager ends its term as leader");
-            failures.send_replace(Some(TermFailure { reason, time: parts.surroundings.clock.instant() }));
+            failures.send_replace(Some(TermFailure { reason, time: parts.env.clock.instant() }));
         }
         tasks.stop().await;
         if failure.is_some() {
@@ -442,7 +444,7 @@ async fn step_down(raft: &RaftNode, parts: &ManagerDeps) {
     {
         tracing::warn!(%error, "cannot hand the leadership to another manager");
     }
-    parts.surroundings.clock.sleep(parts.timing.scaled_millis(TERM_RESTART_DELAY_MS)).await;
+    parts.env.clock.sleep(parts.timing.scaled_millis(TERM_RESTART_DELAY_MS)).await;
 }
 
 /// Ensures that the view is complete and contains the swarm's bootstrap objects.
@@ -485,7 +487,10 @@ fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64
 /// Scheduling hints that nodes report: which have the image, and their load.
 fn placement_hints(images: &Broker, dispatcher: &Dispatcher) -> HintSource {
     let (images, dispatcher) = (images.clone(), dispatcher.clone());
-    Arc::new(move |image| PlacementHints { having: images.nodes_with_image(image), busy: dispatcher.node_cpu_loads() })
+    Arc::new(move |image| PlacementHints {
+        nodes_with_image: images.nodes_with_image(image),
+        busy: dispatcher.node_cpu_loads(),
+    })
 }
 
 fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityCheck {
@@ -503,13 +508,13 @@ async fn find_unreachable_previous_leader(
 ) -> Option<NodeId> {
     let predecessor = predecessor?;
     let waited = parts.timing.node_reconnect_timeout();
-    parts.surroundings.clock.sleep(waited).await;
-    // One that was demoted is not asked any more.
+    parts.env.clock.sleep(waited).await;
+    // A demoted manager is no longer contacted, so its silence proves nothing.
     let is_member = raft.members().iter().any(|member| member.raft_id == predecessor.raft_id);
     // Responses from before this manager became leader, such as while it was starting, prove nothing.
-    let is_heard = raft.has_member_responded_within(predecessor.raft_id, waited)
+    let has_responded = raft.has_member_responded_within(predecessor.raft_id, waited)
         || raft.has_sent_pre_vote(predecessor.raft_id, waited);
-    (is_member && !is_heard).then(|| predecessor.node_id.into())
+    (is_member && !has_responded).then(|| predecessor.node_id.into())
 }
 
 fn start_reconcilers(
@@ -522,55 +527,47 @@ fn start_reconcilers(
     stop: &CancellationToken,
 ) -> Routes {
     let store: Arc<dyn Store> = raft.clone();
-    let given = || parts.surroundings.clone();
-    let dispatcher = Dispatcher::new(store.clone(), parts.timing, given(), stop.clone())
+    let env = || parts.env.clone();
+    let dispatcher = Dispatcher::new(store.clone(), parts.timing, env(), stop.clone())
         .with_unreachability_check(port_reachability_check(port.clone()));
-    let logs = LogBroker::new(store.clone(), given(), stop.clone());
-    let problems =
-        Monitor::new(store.clone(), given(), parts.timing, dispatcher.node_reports()).with_raft(raft.clone());
+    let logs = LogBroker::new(store.clone(), env(), stop.clone());
+    let problems = Monitor::new(store.clone(), env(), parts.timing, dispatcher.node_reports()).with_raft(raft.clone());
     monitors.send_replace(Some(problems.clone()));
     tasks.spawn("problem monitor", problems.clone().run(logs.clone(), stop.clone()));
-    let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock: given().clock };
+    let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock: env().clock };
     let volume_steps =
-        Arc::new(GrpcStepTransport { dialer, store: store.clone(), own_id: parts.state.node_id.clone() });
+        Arc::new(GrpcStepTransport { dialer, store: store.clone(), local_node_id: parts.state.node_id.clone() });
     tasks.spawn(
         "volume driver",
-        Driver { store: store.clone(), transport: volume_steps.clone(), clock: given().clock }.run(stop.clone()),
+        Driver { store: store.clone(), transport: volume_steps.clone(), clock: env().clock }.run(stop.clone()),
     );
     let control =
-        ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, given(), stop.clone())
+        ControlService::new(store.clone(), Some(raft.clone()), logs.clone(), parts.timing, env(), stop.clone())
             .with_external_ca(parts.outside.clone())
             .with_volume_steps(volume_steps)
-            .with_dns_client(parts.outside.machine.dns_client())
-            .with_webhooks(parts.outside.machine.webhook_sender())
+            .with_dns_client(parts.outside.executor.dns_client())
+            .with_webhooks(parts.outside.executor.webhook_sender())
             .with_usage_watchers(dispatcher.usage_watchers());
-    let images = Broker::new(store.clone(), given().clock).with_read_barrier(raft.clone());
-    let hearsay = placement_hints(&images, &dispatcher);
+    let images = Broker::new(store.clone(), env().clock).with_read_barrier(raft.clone());
+    let hints = placement_hints(&images, &dispatcher);
     tasks.spawn(
         "reconciler group",
-        crate::leader::run_leader(
-            store.clone(),
-            control.allocation_lock(),
-            hearsay,
-            parts.timing,
-            given(),
-            stop.clone(),
-        ),
+        crate::leader::run_leader(store.clone(), control.allocation_lock(), hints, parts.timing, env(), stop.clone()),
     );
-    let acme = parts.outside.machine.acme_client();
-    let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), given());
+    let acme = parts.outside.executor.acme_client();
+    let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), env());
     tasks.spawn(
         "certificate issuer",
         crate::certificates::run(
             store.clone(),
             acme,
-            parts.outside.machine.dns_client(),
+            parts.outside.executor.dns_client(),
             Arc::new(dispatcher.clone()),
-            given(),
+            env(),
             stop.clone(),
         ),
     );
-    tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), parts.timing, given().clock, stop.clone()));
+    tasks.spawn("role reconciler", roles::run_role_reconciler(raft.clone(), parts.timing, env().clock, stop.clone()));
     tasks.spawn_finite("schema upgrade", {
         let (raft, stop) = (raft.clone(), stop.clone());
         async move { raft.run_schema_version_upgrade(&stop).await }
@@ -589,11 +586,11 @@ fn start_reconcilers(
         async move { logs.wait_for_shutdown().await }
     });
     tasks.spawn("dispatcher", {
-        let (dispatcher, fallen) =
+        let (dispatcher, lost_leader) =
             (dispatcher.clone(), find_unreachable_previous_leader(raft.clone(), parts.clone(), predecessor));
-        async move { dispatcher.run(fallen).await }
+        async move { dispatcher.run(lost_leader).await }
     });
-    let ca = CaService::new(store, given(), parts.files.read_root_ca_pem().unwrap_or_default());
+    let ca = CaService::new(store, env(), parts.files.read_root_ca_pem().unwrap_or_default());
     Routes::new(ControlServer::new(control.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(RoutesServer::new(control.clone()))
         .add_service(RouteKeysServer::new(route_keys))

@@ -54,13 +54,13 @@ async fn start_managers(root: &std::path::Path, count: usize, threads: Arc<Fault
         let first = state.manager_peers()[..1].to_vec();
         let deps = ManagerDeps {
             managers: Arc::new(Managers::new(peers.clone(), &state.node_id, first, timing, clock.clone())),
-            outside: ExternalCaClient { tls: None, machine: Arc::new(Machine::new(&state.node_id)), timing, clock },
+            outside: ExternalCaClient { tls: None, executor: Arc::new(Machine::new(&state.node_id)), timing, clock },
             files,
             state,
             tls,
             peers,
             timing,
-            surroundings: env.clone(),
+            env: env.clone(),
             disk: Arc::new(SystemFiles::default()),
             snapshot_interval: 1000,
             fresh_certificate: Arc::default(),
@@ -87,7 +87,7 @@ async fn fail_leader_task(count: usize) {
     let (first, last) = (&managers[0], &managers[count - 1]);
     create_service(first, "before").await;
     threads.drop_next.store(true, Ordering::SeqCst);
-    // A commit wakes the reconcilers. It is refused if the handover has begun.
+    // A commit wakes the reconcilers. It is rejected if the leadership transfer has started.
     first.raft.propose(vec![create(crate::model::Node { id: "worker".into(), ..Default::default() })]).await.ok();
     wait_until("the failure is reported", || first.term_error().is_some()).await;
     assert!(first.term_error().unwrap().contains("ended unexpectedly"));
@@ -119,7 +119,7 @@ async fn a_manager_whose_raft_ended_without_an_error_counts_as_failed() {
 }
 
 #[test]
-fn a_leader_keeps_its_log_whoever_says_that_it_was_removed() {
+fn member_removed_error_forces_raft_rejoin_except_on_leader() {
     let removed = tonic::Status::aborted("removed");
     assert!(!must_rejoin_raft(&removed, true));
     assert!(must_rejoin_raft(&removed, false));

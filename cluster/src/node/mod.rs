@@ -1,8 +1,8 @@
 //! The swarm agent process of a host. It is idle until asked to create or join a swarm, then runs as a worker and, if
 //! it has the role, as a manager.
 //!
-//! On disk, `ROOT/swarm/` is either wholly there or not at all: it is made and removed under another name.
-//! `ROOT/swarm.lock` is held by the one agent that a root may have.
+//! `ROOT/swarm/` appears and disappears atomically: it is created and removed under another name. `ROOT/swarm.lock` is held by the single
+//! agent that a root may have.
 
 mod active;
 mod addresses;
@@ -80,7 +80,7 @@ impl NodeConfig {
     /// The client for external certificate authorities. It presents this node's certificate, if there is one.
     fn external_ca_client(&self, tls: Option<Arc<Tls>>) -> ExternalCaClient {
         let clock = self.surroundings.clock.clone();
-        ExternalCaClient { tls, machine: self.executor.clone(), timing: self.timing, clock }
+        ExternalCaClient { tls, executor: self.executor.clone(), timing: self.timing, clock }
     }
 }
 
@@ -90,7 +90,7 @@ pub enum NodeError {
     /// Another agent is using the same root directory.
     #[error("another agent is running for {root}{}", .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
     Running {
-        /// The root.
+        /// The root directory.
         root: PathBuf,
         /// The other agent's PID, if known.
         pid: Option<i32>,
@@ -113,7 +113,7 @@ pub enum NodeError {
     Damaged {
         /// The file's path.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
     /// The manager's keys are encrypted (`--autolock`). The message matches Docker's.
@@ -177,8 +177,8 @@ impl NodeError {
     }
 }
 
-/// Runs the agent of a machine until SIGTERM, SIGINT, or, unless it [stays](NodeConfig::stays), until the node has left its
-/// swarm. Containers stay.
+/// Runs a host's agent until SIGTERM, SIGINT, or, unless it [stays](NodeConfig::stays), until the node has left its swarm. Containers keep
+/// running.
 ///
 /// # Errors
 /// If another agent holds the root directory, or the node's files or the socket cannot be used.
@@ -255,7 +255,7 @@ impl Node {
     /// Runs until `stop`. It fails if a task that nothing else restarts has ended, so that the service manager restarts the
     /// agent.
     async fn run_command_loop(mut self, server: &TaskGroup, stop: CancellationToken) -> Result<(), NodeError> {
-        let mut standing = match self.layout.is_joined() {
+        let mut status = match self.layout.is_joined() {
             true => self.resume_membership().await?,
             false => {
                 self.warn_of_upgrade_snapshots();
@@ -263,17 +263,17 @@ impl Node {
                 SwarmStatus::Outside
             }
         };
-        // Pending requests are told that the agent is stopping when it exits.
-        let mut answering = JoinSet::new();
+        // When the agent exits, pending requests get an error saying that it is stopping.
+        let mut pending_responses = JoinSet::new();
         let mut idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
         let failure = loop {
             let node_failure = async {
-                match &standing {
+                match &status {
                     SwarmStatus::Member(active) => active.wait_for_failure().await,
                     _ => std::future::pending().await,
                 }
             };
-            let is_outside = matches!(standing, SwarmStatus::Outside);
+            let is_outside = matches!(status, SwarmStatus::Outside);
             // Cancel safe: a command is taken only when `recv` returns it, the rest only wait.
             let command = tokio::select! {
                 () = stop.cancelled() => break None,
@@ -284,30 +284,30 @@ impl Node {
             };
             let Some(command) = command else { break None };
             let span = command.span();
-            let executing = self.execute_command(command, &standing).instrument(span);
+            let executing = self.execute_command(command, &status).instrument(span);
             match crate::liveness::waiting("an init, join, leave or unlock", executing).await {
                 Transition::Stay => {}
-                Transition::Resume => standing = self.resume_membership().await?,
-                Transition::Become(other) => standing = other,
+                Transition::Resume => status = self.resume_membership().await?,
+                Transition::Become(other) => status = other,
                 Transition::Activate(prepared) => {
-                    let answer = prepared.answer.clone();
+                    let responder = prepared.responder.clone();
                     match self.start_active_node(prepared.setup.unlock_key.as_ref(), prepared.setup.listener).await {
                         Ok(started) => {
-                            answering.spawn(started.clone().respond_when_ready(answer));
-                            standing = SwarmStatus::Member(started);
+                            pending_responses.spawn(started.clone().respond_when_ready(responder));
+                            status = SwarmStatus::Member(started);
                         }
-                        Err(error) => answer.send_error(&error),
+                        Err(error) => responder.send_error(&error),
                     }
                 }
                 Transition::Left if self.config.stays => {
-                    standing = SwarmStatus::Outside;
+                    status = SwarmStatus::Outside;
                     idle = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
                 }
                 Transition::Left => return Ok(()),
             }
         };
-        answering.shutdown().await;
-        if let SwarmStatus::Member(active) = standing {
+        pending_responses.shutdown().await;
+        if let SwarmStatus::Member(active) = status {
             active.stop().await;
         }
         failure.map_or(Ok(()), |reason| Err(NodeError::refused(ErrorKind::Internal, reason)))
@@ -359,55 +359,55 @@ impl Node {
         Ok(active)
     }
 
-    async fn execute_command(&self, command: Command, standing: &SwarmStatus) -> Transition {
+    async fn execute_command(&self, command: Command, status: &SwarmStatus) -> Transition {
         match command {
-            Command::Init { request, answer } => match standing {
+            Command::Init { request, responder } => match status {
                 SwarmStatus::Member(active) if request.force_new_cluster => {
-                    answer.send(active.force_new_cluster(&request).await);
+                    responder.send(active.force_new_cluster(&request).await);
                     Transition::Stay
                 }
                 SwarmStatus::Locked if request.force_new_cluster => {
-                    answer.send_error(&NodeError::Locked);
+                    responder.send_error(&NodeError::Locked);
                     Transition::Stay
                 }
                 SwarmStatus::Locked | SwarmStatus::Damaged(_) | SwarmStatus::Member(_) => {
-                    answer.send_error(&setup::already_in_swarm_error());
+                    responder.send_error(&setup::already_in_swarm_error());
                     Transition::Stay
                 }
                 SwarmStatus::Outside => self.transition_after_setup(
                     setup::create_first_manager_state(&self.config, &self.layout, *request).await,
-                    answer.into(),
+                    responder.into(),
                 ),
             },
-            Command::Join { request, answer } => match standing {
+            Command::Join { request, responder } => match status {
                 SwarmStatus::Locked | SwarmStatus::Damaged(_) | SwarmStatus::Member(_) => {
-                    answer.send_error(&setup::already_in_swarm_error());
+                    responder.send_error(&setup::already_in_swarm_error());
                     Transition::Stay
                 }
                 SwarmStatus::Outside => self.transition_after_setup(
                     setup::create_joining_node_state(&self.config, &self.layout, request).await,
-                    answer.into(),
+                    responder.into(),
                 ),
             },
-            Command::Leave { force, answer } => match self.leave_swarm(force, standing).await {
+            Command::Leave { force, responder } => match self.leave_swarm(force, status).await {
                 Ok(warning) => {
                     self.service.set_swarm_status(SwarmStatus::Outside);
-                    answer.send(Ok(LeaveResponse { warning: warning.unwrap_or_default() }));
+                    responder.send(Ok(LeaveResponse { warning: warning.unwrap_or_default() }));
                     Transition::Left
                 }
                 Err(error) => {
-                    answer.send_error(&error);
-                    let is_stopped = matches!(standing, SwarmStatus::Member(active) if active.is_stopped());
+                    responder.send_error(&error);
+                    let is_stopped = matches!(status, SwarmStatus::Member(active) if active.is_stopped());
                     if is_stopped { Transition::Resume } else { Transition::Stay }
                 }
             },
-            Command::Unlock { key, answer } => match self.unlock_manager(&key, standing).await {
+            Command::Unlock { key, responder } => match self.unlock_manager(&key, status).await {
                 Ok(active) => {
-                    answer.send(Ok(UnlockResponse {}));
+                    responder.send(Ok(UnlockResponse {}));
                     Transition::Become(SwarmStatus::Member(active))
                 }
                 Err(error) => {
-                    answer.send_error(&error);
+                    responder.send_error(&error);
                     Transition::Stay
                 }
             },
@@ -415,8 +415,8 @@ impl Node {
     }
 
     /// Leaves the swarm. Returns any remaining manual steps for the user.
-    async fn leave_swarm(&self, force: bool, standing: &SwarmStatus) -> Result<Option<String>, NodeError> {
-        match standing {
+    async fn leave_swarm(&self, force: bool, status: &SwarmStatus) -> Result<Option<String>, NodeError> {
+        match status {
             SwarmStatus::Outside => Err(not_in_swarm_error()),
             SwarmStatus::Member(active) => active.leave_swarm(force, &self.layout).await,
             SwarmStatus::Locked if !force => Err(NodeError::Locked),
@@ -433,8 +433,8 @@ impl Node {
         }
     }
 
-    async fn unlock_manager(&self, key: &str, standing: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
-        match standing {
+    async fn unlock_manager(&self, key: &str, status: &SwarmStatus) -> Result<Arc<ActiveNode>, NodeError> {
+        match status {
             SwarmStatus::Outside => Err(not_in_swarm_error()),
             SwarmStatus::Member(_) => Err(NodeError::refused(ErrorKind::Conflict, "swarm is not locked")),
             SwarmStatus::Damaged(reason) => Err(NodeError::refused(ErrorKind::Internal, reason)),
@@ -449,12 +449,12 @@ impl Node {
     fn transition_after_setup(
         &self,
         outcome: Result<setup::SetupOutcome, NodeError>,
-        answer: local::StartResponder,
+        responder: local::StartResponder,
     ) -> Transition {
         match outcome {
-            Ok(setup) => Transition::Activate(Box::new(setup::PendingActivation { setup, answer })),
+            Ok(setup) => Transition::Activate(Box::new(setup::PendingActivation { setup, responder })),
             Err(error) => {
-                answer.send_error(&error);
+                responder.send_error(&error);
                 Transition::Stay
             }
         }

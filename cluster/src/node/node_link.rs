@@ -52,7 +52,7 @@ impl NodeDialer {
 pub(super) struct GrpcStepTransport {
     pub dialer: NodeDialer,
     pub store: Arc<dyn Store>,
-    pub own_id: String,
+    pub local_node_id: String,
 }
 
 impl GrpcStepTransport {
@@ -73,7 +73,7 @@ impl GrpcStepTransport {
 #[async_trait]
 impl StepTransport for GrpcStepTransport {
     async fn run_step(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> VolumeStepResult {
-        let id = if node_id == LEADER { &self.own_id } else { node_id };
+        let id = if node_id == LEADER { &self.local_node_id } else { node_id };
         let mut result = self.call(id, step, progress).await.unwrap_or_else(|status| {
             let is_retryable = status.code() != Code::Unimplemented;
             let error = match is_retryable {

@@ -35,12 +35,12 @@ pub(super) async fn restore_swarm_from_backup(
     let refused = |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", from.path));
     let mut view = crate::backup::decrypt_snapshot(&file, &from.key).map_err(refused)?;
     let listener = bind_manager_port(&addresses.listen).await?;
-    let given = &config.surroundings;
+    let env = &config.surroundings;
     let description = config.executor.describe(&addresses.data_path).await?;
     let advertised: Option<SocketAddr> = addresses.advertise.parse().ok();
-    let former = advertised.and_then(|at| find_own_node(&view, &description.hostname, at.ip()));
-    let id = former.as_ref().map_or_else(|| given.chance.id(), |node| node.id.to_string());
-    let now_ns = given.clock.now_ns();
+    let previous = advertised.and_then(|at| find_own_node(&view, &description.hostname, at.ip()));
+    let id = previous.as_ref().map_or_else(|| env.chance.id(), |node| node.id.to_string());
+    let now_ns = env.clock.now_ns();
     let caller = Caller {
         node_id: id.as_str().into(),
         role: NodeRole::Manager,
@@ -49,10 +49,10 @@ pub(super) async fn restore_swarm_from_backup(
     };
     let new =
         Node { description: Some(description), ..ca::new_node(&caller, parse_availability(request.availability)) };
-    let action = match former {
-        Some(former) => {
-            let spec = NodeSpec { desired_role: new.role, ..former.spec.clone() };
-            update(Node { spec, role: new.role, description: new.description, ..former })
+    let action = match previous {
+        Some(previous) => {
+            let spec = NodeSpec { desired_role: new.role, ..previous.spec.clone() };
+            update(Node { spec, role: new.role, description: new.description, ..previous })
         }
         None => create(new),
     };
@@ -64,7 +64,7 @@ pub(super) async fn restore_swarm_from_backup(
     let joined = view.apply_transaction(&joins, view.version() + 1);
     joined.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
     let (key, chain_pem) =
-        ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), given.clock.now()).await?;
+        ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), env.clock.now()).await?;
     let root = view.cluster().and_then(|cluster| cluster.root_ca.clone()).unwrap_or_default();
     let first = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, now_ns);
     let issued = IssuedCertificate { node_id: id.clone(), role: caller.role, chain_pem, cluster_id: caller.cluster_id };
@@ -83,7 +83,7 @@ pub(super) async fn restore_swarm_from_backup(
 /// This host's node in the backup. The host inherits its labels and the volumes that tasks are pinned to.
 fn find_own_node(view: &View, hostname: &str, address: IpAddr) -> Option<Node> {
     let is_here = |node: &Node| node.hostname() == hostname && node.status.addr.parse() == Ok(address);
-    // Of a machine that has joined more than once, the last.
-    let known = view.nodes().values().filter(|node| is_here(node) && !node.has_left());
-    known.max_by_key(|node| node.meta.created_at_ns).map(|node| Node::clone(node))
+    // If the host has joined more than once, take its newest node.
+    let candidates = view.nodes().values().filter(|node| is_here(node) && !node.has_left());
+    candidates.max_by_key(|node| node.meta.created_at_ns).map(|node| Node::clone(node))
 }

@@ -40,7 +40,7 @@ pub(super) async fn run_role_reconciler(
             changed = views.changed() => if changed.is_err() { return },
             () = clock.sleep(timing.scaled_millis(2000)), if failed => {}
         }
-        // A failing change must not be tried again at every heartbeat that is noted in the store.
+        // Back off, so that a failing change is not retried on every heartbeat recorded in the store.
         if failed {
             clock.sleep(timing.scaled_millis(500)).await;
         }
@@ -49,8 +49,8 @@ pub(super) async fn run_role_reconciler(
 
 async fn reconcile_node_role(raft: &RaftNode, node: &Node) -> Result<(), String> {
     if node.spec.desired_role == NodeRole::Worker {
-        let own = raft.members().iter().any(|m| m.raft_id == raft.id() && node.id == m.node_id);
-        if own {
+        let is_local = raft.members().iter().any(|m| m.raft_id == raft.id() && node.id == m.node_id);
+        if is_local {
             // The next leader demotes us.
             return raft.transfer_leadership().await.map_err(|error| error.to_string());
         }

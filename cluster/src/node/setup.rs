@@ -38,7 +38,7 @@ pub(super) struct SetupOutcome {
 /// A node that is ready to start, and the request that waits for it.
 pub(super) struct PendingActivation {
     pub setup: SetupOutcome,
-    pub answer: StartResponder,
+    pub responder: StartResponder,
 }
 
 /// Docker's error message for a second init or join.
@@ -70,12 +70,12 @@ pub(super) async fn create_first_manager_state(
     }
     let listener = bind_manager_port(&addresses.listen).await?;
     let description = config.executor.describe(&addresses.data_path).await?;
-    let given = &config.surroundings;
-    let authority = ca::generate_root_ca(given.clock.now())?;
+    let env = &config.surroundings;
+    let authority = ca::generate_root_ca(env.clock.now())?;
     let caller = Caller {
-        node_id: given.chance.id().into(),
+        node_id: env.chance.id().into(),
         role: NodeRole::Manager,
-        cluster_id: given.chance.id(),
+        cluster_id: env.chance.id(),
         addr: addresses.advertise.parse().ok(),
     };
     let key = NodeKey::generate()?;
@@ -84,7 +84,7 @@ pub(super) async fn create_first_manager_state(
         key_pem: String::from_utf8_lossy(&authority.key_pem).into_owned(),
     };
     let validity = bootstrap::node_certificate_validity(request.spec.as_ref());
-    let chain = ca::sign_node(&root, &key.request_pem, &caller, validity, given.clock.now())?;
+    let chain = ca::sign_node(&root, &key.request_pem, &caller, validity, env.clock.now())?;
     let issued = IssuedCertificate {
         node_id: caller.node_id.to_string(),
         role: NodeRole::Manager,
@@ -93,7 +93,7 @@ pub(super) async fn create_first_manager_state(
     };
     let this = StoredManager { node_id: issued.node_id.clone(), addr: addresses.advertise.clone() };
     let state = State::new(&issued, addresses, vec![this]);
-    let transaction = bootstrap::build_bootstrap_transaction(&caller, authority.clone(), request, description, given)?;
+    let transaction = bootstrap::build_bootstrap_transaction(&caller, authority.clone(), request, description, env)?;
     create_state_dir(layout, |dir| {
         let files = NodeFiles::create(dir, &authority.cert_pem, &key, &issued.chain_pem, &state)?;
         bootstrap::save_bootstrap_transaction(&files.bootstrap_path(), &files.disk_key(), &transaction)
@@ -111,8 +111,8 @@ pub(super) async fn create_joining_node_state(
     request: JoinRequest,
 ) -> Result<SetupOutcome, NodeError> {
     let token = JoinToken::parse(&request.token)?;
-    let given = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
-    let listener = bind_manager_port(&given.listen).await;
+    let requested = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
+    let listener = bind_manager_port(&requested.listen).await;
     let application = JoinParams {
         token: token.to_string(),
         availability: parse_availability(request.availability),
@@ -125,7 +125,7 @@ pub(super) async fn create_joining_node_state(
     let mut failure = None;
     for remote in &request.remote_addrs {
         // Issuing the certificate adds a node to the swarm, so do everything that can fail locally first.
-        let addresses = fill_default_addresses(given.clone(), remote)?;
+        let addresses = fill_default_addresses(requested.clone(), remote)?;
         let key = NodeKey::generate()?;
         match request_first_certificate(config, remote, &token, &key, application.clone()).await {
             Ok((root, issued)) => {
@@ -174,10 +174,10 @@ fn fill_default_addresses(mut addresses: Addresses, remote: &str) -> Result<Addr
     let unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || unspecified(&addresses.advertise) {
         let target = transport::parse_address(remote, DEFAULT_PORT)?;
-        let own = transport::address_towards(target)
+        let source_ip = transport::address_towards(target)
             .map_err(|source| WireError::Connect { addr: remote.to_owned(), source })?;
         let port = addresses.listen.parse::<SocketAddr>().map_or(DEFAULT_PORT, |addr| addr.port());
-        addresses.advertise = transport::join_host_port(own, port);
+        addresses.advertise = transport::join_host_port(source_ip, port);
     }
     if addresses.data_path.parse::<IpAddr>().map_or(true, |ip| ip.is_unspecified()) {
         addresses.data_path = ip_of_socket_addr(&addresses.advertise);
@@ -197,7 +197,7 @@ pub(super) fn parse_addresses(listen: &str, advertise: &str, data_path: &str) ->
         "" => listen.to_string(),
         text => transport::parse_address(text, listen.port())?.to_string(),
     };
-    // To docker, 0.0.0.0 means both families.
+    // In Docker, 0.0.0.0 means both IPv4 and IPv6.
     if listen.ip().is_unspecified() && advertise.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6()) {
         listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
     }
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn packets_to_and_from_a_manager_fit_through_tunnels() {
+    async fn manager_port_clamps_tcp_mss_to_fit_tunnels() {
         let listener = bind_manager_port("127.0.0.1:0").await.unwrap();
         let caller = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         for end in [caller, listener.accept().await.unwrap().0] {
@@ -265,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_completed_from_each_other() {
-        let made = parse_addresses("", "10.0.0.1", "").unwrap();
-        assert_eq!((made.listen.as_str(), made.advertise.as_str()), ("0.0.0.0:2377", "10.0.0.1:2377"));
-        assert_eq!(made.data_path, "10.0.0.1");
-        let made = parse_addresses("127.0.0.1:99", "", "10.0.0.2").unwrap();
-        assert_eq!((made.advertise.as_str(), made.data_path.as_str()), ("127.0.0.1:99", "10.0.0.2"));
+    fn missing_listen_advertise_and_data_path_addresses_are_derived() {
+        let parsed = parse_addresses("", "10.0.0.1", "").unwrap();
+        assert_eq!((parsed.listen.as_str(), parsed.advertise.as_str()), ("0.0.0.0:2377", "10.0.0.1:2377"));
+        assert_eq!(parsed.data_path, "10.0.0.1");
+        let parsed = parse_addresses("127.0.0.1:99", "", "10.0.0.2").unwrap();
+        assert_eq!((parsed.advertise.as_str(), parsed.data_path.as_str()), ("127.0.0.1:99", "10.0.0.2"));
         assert_eq!(parse_addresses("", "", "").unwrap().advertise, "");
         assert!(parse_addresses("", "no-such-name", "").is_err());
         assert!(parse_addresses("", "fd00::1", "").unwrap_err().to_string().contains("--data-path-addr"));
@@ -278,8 +278,8 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_listens_at_the_ipv6_address_that_it_advertises() {
-        let listen = |asked| parse_addresses(asked, "fd00::1", "10.0.0.2").unwrap().listen;
+    fn wildcard_listen_address_becomes_ipv6_when_advertising_ipv6() {
+        let listen = |requested| parse_addresses(requested, "fd00::1", "10.0.0.2").unwrap().listen;
         assert_eq!(listen("0.0.0.0:99"), "[::]:99");
         assert_eq!(listen("10.0.0.2"), "10.0.0.2:2377");
     }

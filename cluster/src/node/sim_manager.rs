@@ -31,8 +31,8 @@ pub(crate) struct SimManagerHost {
     pub disk: Arc<dyn FileSystem>,
     pub peers: Arc<Peers>,
     pub executor: Arc<dyn Executor>,
-    pub surroundings: AgentEnv,
-    /// Entries between two snapshots.
+    pub env: AgentEnv,
+    /// The number of Raft log entries between snapshots.
     pub snapshot_interval: u64,
 }
 
@@ -43,27 +43,28 @@ pub(crate) struct SimManagerHost {
 pub(crate) fn bootstrap_managers(
     managers: &[(PathBuf, Caller)],
     spec: ClusterSpec,
-    surroundings: &AgentEnv,
+    env: &AgentEnv,
 ) -> Result<(), NodeError> {
-    let now = surroundings.clock.now();
+    let now = env.clock.now();
     let authority = ca::generate_root_ca(now)?;
     let text = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
     let root = RootKey { cert_pem: text(&authority.cert_pem), key_pem: text(&authority.key_pem) };
     let addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
-    let known = managers.iter().map(|(_, it)| KnownManager { node_id: it.node_id.to_string(), addr: addr(it) });
-    let known: Vec<KnownManager> = known.collect();
+    let known_managers =
+        managers.iter().map(|(_, it)| KnownManager { node_id: it.node_id.to_string(), addr: addr(it) });
+    let known_managers: Vec<KnownManager> = known_managers.collect();
     for (number, (dir, caller)) in managers.iter().enumerate() {
         let key = NodeKey::generate()?;
         let chain_pem = ca::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
         let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
         let issued = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
-        let state = State::new(&issued, parse_addresses("", &addr(caller), "")?, known.clone());
+        let state = State::new(&issued, parse_addresses("", &addr(caller), "")?, known_managers.clone());
         let files = NodeFiles::create(dir.clone(), &authority.cert_pem, &key, &issued.chain_pem, &state)?;
         if number == 0 {
             let request = InitRequest { spec: Some(spec.clone()), ..InitRequest::default() };
             let description = NodeDescription::default();
             let mut first =
-                bootstrap::build_bootstrap_transaction(caller, authority.clone(), request, description, surroundings)?;
+                bootstrap::build_bootstrap_transaction(caller, authority.clone(), request, description, env)?;
             let others = managers.iter().skip(1);
             // With a description, as after their first session: the first manager could not be demoted otherwise.
             let description = Some(NodeDescription::default());
@@ -85,9 +86,9 @@ impl SimManager {
     ///
     /// # Errors
     /// If its files cannot be used.
-    pub(crate) async fn start(machine: SimManagerHost) -> Result<Self, NodeError> {
-        let SimManagerHost { dir, disk, peers, executor, surroundings, snapshot_interval } = machine;
-        let (files, clock, timing) = (NodeFiles::open(dir, None)?, surroundings.clock.clone(), Timing::default());
+    pub(crate) async fn start(host: SimManagerHost) -> Result<Self, NodeError> {
+        let SimManagerHost { dir, disk, peers, executor, env, snapshot_interval } = host;
+        let (files, clock, timing) = (NodeFiles::open(dir, None)?, env.clock.clone(), Timing::default());
         let state = files.load_state()?;
         let parts = ManagerDeps {
             tls: Arc::new(Tls::new(files.load_tls_credentials(&clock)?)),
@@ -98,12 +99,12 @@ impl SimManager {
                 timing,
                 clock.clone(),
             )),
-            outside: ExternalCaClient { tls: None, machine: executor, timing, clock },
+            outside: ExternalCaClient { tls: None, executor, timing, clock },
             files,
             state,
             peers,
             timing,
-            surroundings,
+            env,
             disk,
             snapshot_interval,
             fresh_certificate: Arc::default(),
@@ -111,7 +112,7 @@ impl SimManager {
         Ok(Self(Manager::start(parts).await?))
     }
 
-    /// Its raft member.
+    /// The manager's Raft member.
     pub(crate) fn raft(&self) -> &Arc<RaftNode> {
         self.0.raft()
     }
@@ -132,7 +133,7 @@ impl SimManager {
         }
     }
 
-    /// Stops it.
+    /// Stops the manager.
     pub(crate) async fn stop(&self) {
         self.0.stop().await;
     }

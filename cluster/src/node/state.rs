@@ -30,11 +30,11 @@ pub(super) struct State {
     pub cluster_id: String,
     /// Where a manager listens.
     pub listen_addr: String,
-    /// HOST:PORT at which the others reach it.
+    /// `HOST:PORT` at which other nodes reach this node.
     pub advertise_addr: String,
-    /// Address (no port) to which the others send VXLAN.
+    /// The address (without port) to which other nodes send VXLAN traffic.
     pub data_path_addr: String,
-    /// HOST:PORT and node id of the managers known last.
+    /// `HOST:PORT` and node ID of the last known managers.
     pub managers: Vec<StoredManager>,
     /// Which of these addresses were assigned to the host itself. If it loses one of those, a replacement is detected.
     #[serde(default)]
@@ -58,7 +58,7 @@ pub(super) struct LocalAddressFlags {
     pub data_path: bool,
 }
 
-/// A manager as it was known last.
+/// The last known identity and address of a manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredManager {
     #[serde(default)]
@@ -135,7 +135,7 @@ impl NodeFiles {
     pub(super) fn open(dir: PathBuf, unlock: Option<&UnlockKey>) -> Result<Self, NodeError> {
         let path = dir.join("certificates/raft.key");
         let keys = match Keys::open(path.clone(), unlock) {
-            // Killed while it became a worker, which has nothing that is sealed.
+            // The agent was killed during a demotion; a worker has no encrypted files.
             Err(NodeError::Locked)
                 if is_worker_certificate(&std::fs::read(dir.join("certificates/node.pem")).unwrap_or_default()) =>
             {
@@ -214,7 +214,7 @@ impl NodeFiles {
             std::fs::rename(&raft, self.old_raft_dir()).map_err(file_error("rename", &raft))?;
             files::sync_directory(&self.dir)?;
         }
-        // From here on the new log counts.
+        // The commit point: after this rename, the new log is authoritative.
         std::fs::rename(&new, self.bootstrap_path()).map_err(file_error("rename", &new))?;
         files::sync_directory(&self.dir)?;
         self.recover_raft_reset()
@@ -296,9 +296,10 @@ impl NodeFiles {
         if !self.keys.is_autolock_enabled() || is_worker_certificate(&pem) {
             return write_private_file(&path, &pem);
         }
-        let sealed = self.keys.disk_encryption_key().encrypt(CERTIFICATE_CONTEXT, pem);
-        let sealed = sealed.map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
-        write_private_file(&path, &[ENCRYPTED_PEM_MAGIC, &sealed].concat())
+        let encrypted = self.keys.disk_encryption_key().encrypt(CERTIFICATE_CONTEXT, pem);
+        let encrypted =
+            encrypted.map_err(|error| NodeError::Damaged { path: path.clone(), reason: error.to_string() })?;
+        write_private_file(&path, &[ENCRYPTED_PEM_MAGIC, &encrypted].concat())
     }
 
     /// Whether the last autolock change has been fully applied.
@@ -308,9 +309,9 @@ impl NodeFiles {
     pub(super) fn is_autolock_applied(&self) -> Result<bool, NodeError> {
         let path = self.certificate_path("node.pem");
         let written = std::fs::read(&path).map_err(file_error("read", &path))?;
-        let is_as_wanted = written.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.is_autolock_enabled()
+        let matches_setting = written.starts_with(ENCRYPTED_PEM_MAGIC) == self.keys.is_autolock_enabled()
             || is_worker_certificate(&written);
-        Ok(is_as_wanted && !self.keys.disk_encryption_key().has_older_keys())
+        Ok(matches_setting && !self.keys.disk_encryption_key().has_older_keys())
     }
 
     /// # Errors
@@ -336,8 +337,8 @@ impl NodeFiles {
         let path = self.certificate_path("node.pem");
         let written = std::fs::read(&path).map_err(file_error("read", &path))?;
         match written.strip_prefix(ENCRYPTED_PEM_MAGIC) {
-            Some(sealed) => {
-                let opened = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, sealed);
+            Some(encrypted) => {
+                let opened = self.keys.disk_encryption_key().decrypt(CERTIFICATE_CONTEXT, encrypted);
                 opened.map_err(|error| NodeError::Damaged { path, reason: error.to_string() })
             }
             None => Ok(written),
@@ -380,12 +381,12 @@ pub(super) fn parse_availability(value: i32) -> NodeAvailability {
 mod tests {
     use super::*;
 
-    /// What an agent killed after each step of it leaves.
+    /// Simulates an agent that is killed after each step of the reset.
     #[test]
-    fn either_the_old_log_or_the_new_first_transaction_is_left_by_a_kill() {
+    fn interrupted_raft_log_reset_leaves_old_log_or_new_bootstrap() {
         for steps in 0..=4 {
-            let (directory, beside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-            let keys = Arc::new(Keys::create(beside.path().join("raft.key"), Autolock::default()).unwrap());
+            let (directory, key_directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let keys = Arc::new(Keys::create(key_directory.path().join("raft.key"), Autolock::default()).unwrap());
             let files = NodeFiles { dir: directory.path().to_owned(), keys, replacing: Arc::default() };
             std::fs::create_dir(files.raft_dir()).unwrap();
             std::fs::write(files.raft_dir().join("log"), "old").unwrap();

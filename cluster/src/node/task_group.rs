@@ -52,7 +52,7 @@ impl TaskGroup {
 
     /// Waits for the first failure. Cancel safe.
     pub(super) async fn wait_for_failure(&self) -> String {
-        // The sender is held here.
+        // Cannot fail: `self` holds the sender.
         self.failure.subscribe().wait_for(Option::is_some).await.ok();
         self.failure().unwrap_or_default()
     }

@@ -47,7 +47,7 @@ fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId
     let tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
     let mut free = FreeResources::from_total(total);
     let mut fits = |task: &Arc<Task>| {
-        let fits = free.has_room_for(task);
+        let fits = free.has_capacity_for(task);
         free.reserve_for_task(task);
         fits
     };
@@ -58,7 +58,7 @@ fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId
     tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
     let mut free = FreeResources::from_total(total);
     for task in tasks {
-        if free.has_room_for(task) {
+        if free.has_capacity_for(task) {
             free.reserve_for_task(task);
         } else {
             evicted.insert(task.id.clone(), task.service_id.clone());

@@ -138,11 +138,11 @@ fn has_enough_slots(
         Mode::Global | Mode::GlobalJob => {
             let is_allowed = service.spec.task.constraint_filter();
             let nodes = view.nodes().values().filter(|node| node.may_take_tasks() && is_allowed(node));
-            // A paused node finishes what it has begun.
-            let begun = view.tasks_of_service(&service.id).filter(|task| {
+            // A paused node finishes the tasks that it has started.
+            let started = view.tasks_of_service(&service.id).filter(|task| {
                 task.job_iteration == iteration && task.is_desired_to_run() && task_may_still_run(view, task)
             });
-            let mut desired = nodes.map(|node| TaskSlot::Node(node.id.clone())).chain(begun.map(|it| it.task_slot()));
+            let mut desired = nodes.map(|node| TaskSlot::Node(node.id.clone())).chain(started.map(|it| it.task_slot()));
             count > 0 && desired.all(|slot| ready.contains(&slot))
         }
     }
@@ -153,11 +153,11 @@ fn find_final_failure<'a>(view: &'a View, service: &Service, ready: &BTreeSet<Ta
     if service.spec.schedule.is_some() {
         return None;
     }
-    let stays_empty = |slot: &Slot<'_>| match &slot.place {
+    let stays_empty = |slot: &Slot<'_>| match &slot.id {
         TaskSlot::Slot(_) => true,
         TaskSlot::Node(id) => {
             view.nodes().get(id).is_some_and(|node| node.may_take_tasks())
-                && constraints_allow_slot(view, service, &slot.place)
+                && constraints_allow_slot(view, service, &slot.id)
                 && is_slot_filled(slot)
         }
     };
@@ -167,6 +167,6 @@ fn find_final_failure<'a>(view: &'a View, service: &Service, ready: &BTreeSet<Ta
         None => !view.is_task_outdated(service, task) && updated_in_place(service, task, view.node_of(task)).is_none(),
     };
     let slots = service_slots(view, service).into_iter().flat_map(Slot::split_by_iteration);
-    let open = slots.filter(|slot| !ready.contains(&slot.place) && stays_empty(slot));
+    let open = slots.filter(|slot| !ready.contains(&slot.id) && stays_empty(slot));
     open.filter_map(|slot| slot.current_task()).find(|task| !task.is_desired_to_run() && is_current(task))
 }

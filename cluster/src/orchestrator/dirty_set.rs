@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_service_is_looked_at_when_it_changes_or_its_time_has_come() {
+    fn idle_service_is_reconciled_only_on_change_or_wake_time() {
         let services = ["a", "b", "c"].map(|id| create(Service { id: id.into(), ..Service::default() }));
         let (view, mut attention) = (view(services.to_vec()), DirtySet::default());
         assert_eq!(attention.take_services_to_reconcile(&view, 1, None), set(&["a", "b", "c"]));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_matters_to_those_that_come_after_it() {
+    fn service_change_marks_its_dependents_dirty() {
         let service = |id: &str, after: &str| {
             let mut service = Service { id: id.into(), ..Service::default() };
             service.spec.annotations.name = format!("{id}-name");
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_matters_to_who_is_there_or_wants_to_be() {
+    fn node_change_affects_global_services_and_services_with_tasks_on_it() {
         let node = |id: &str, availability| {
             let mut node = Node { id: id.into(), ..Node::default() };
             node.spec.availability = availability;
@@ -150,12 +150,12 @@ mod tests {
         let task = |id: &str, node: &str| {
             create(Task { id: id.into(), service_id: id.into(), node_id: node.into(), ..Task::default() })
         };
-        let everywhere = ServiceSpec { mode: Mode::Global, ..ServiceSpec::default() };
+        let global_spec = ServiceSpec { mode: Mode::Global, ..ServiceSpec::default() };
         let view = view(vec![
             node("new", NodeAvailability::Active),
             node("other", NodeAvailability::Active),
             node("drained", NodeAvailability::Drain),
-            create(Service { id: "everywhere".into(), spec: everywhere, ..Service::default() }),
+            create(Service { id: "everywhere".into(), spec: global_spec, ..Service::default() }),
             task("there", "new"),
             task("elsewhere", "other"),
             task("leaving", "drained"),

@@ -31,7 +31,8 @@ fn is_node_drained(node: &Node) -> bool {
 /// Whether the task runs on a draining node and must move to another.
 pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> bool {
     let nodes = context.view.nodes();
-    let is_there = || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_node_drained(node));
+    let is_on_live_drained_node =
+        || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_node_drained(node));
     let service = || context.view.services().get(&task.service_id);
     let may_be_elsewhere = || {
         service().is_none_or(|service| service.node_holding_slot_volumes(task.slot).is_none())
@@ -41,7 +42,7 @@ pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> 
     // Job tasks run only once, so they are not moved.
     let goes_on = task.job_iteration.is_none()
         && task.is_running_as_desired()
-        && is_there()
+        && is_on_live_drained_node()
         && restart_policy_allows_restart(task);
     goes_on
         && (may_not_be_missing()
@@ -51,7 +52,7 @@ pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> 
 
 fn constraints_allow_other_node(context: &Context<'_>, task: &Task) -> bool {
     let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
-    // One that is down now may be back before long.
+    // Down nodes count too, since they may return soon.
     context.view.nodes().values().any(|node| !is_node_drained(node) && rules.iter().all(|rule| rule.matches(node)))
 }
 
@@ -67,7 +68,7 @@ pub(super) fn must_evict_task_now(context: &Context<'_>, task: &Task) -> bool {
 /// How many more of a service's tasks a drain may disrupt in this pass.
 #[derive(Debug)]
 pub(super) struct DisruptionBudget {
-    /// Slots that may begin to move.
+    /// How many more slots may start moving.
     moves: usize,
     /// Running tasks that may be stopped before another one runs.
     stops: usize,
@@ -89,12 +90,12 @@ impl DisruptionBudget {
         }
     }
 
-    /// Whether one more slot may begin to move.
+    /// Whether one more slot may start moving.
     pub(super) fn try_reserve_task_move(&mut self) -> bool {
         try_decrement(&mut self.moves)
     }
 
-    /// Whether one more task may be stopped although no other runs in its place.
+    /// Whether one more task may be stopped before its replacement runs.
     pub(super) fn try_reserve_task_stop(&mut self) -> bool {
         try_decrement(&mut self.stops)
     }
@@ -160,10 +161,10 @@ pub(super) fn report_address_shortage(
     older: &[&Task],
 ) -> Option<Vec<StoreAction>> {
     let waits = successor.state() == TaskState::New && !successor.status.err.is_empty();
-    let concerned = older.iter().filter(|task| {
+    let affected = older.iter().filter(|task| {
         (waits || task.waits_out_reason() == Some(TaskReason::NoAddress)) && is_moving_off_drained_node(context, task)
     });
-    let unit: Vec<_> = concerned
+    let unit: Vec<_> = affected
         .flat_map(|task| set_stay_reason(task, TaskReason::NoAddress, if waits { STAYS_NO_ADDRESS } else { "" }))
         .collect();
     (!unit.is_empty()).then_some(unit)
@@ -175,8 +176,8 @@ pub(super) fn set_stay_reason(task: &Task, reason: TaskReason, text: &str) -> Ve
     differs.then(|| update(task.clone().with_waits_out(reason, text))).into_iter().collect()
 }
 
-fn try_decrement(left: &mut usize) -> bool {
-    let any = *left > 0;
-    *left = left.saturating_sub(1);
+fn try_decrement(remaining: &mut usize) -> bool {
+    let any = *remaining > 0;
+    *remaining = remaining.saturating_sub(1);
     any
 }

@@ -10,20 +10,20 @@ use crate::store::View;
 /// Keeps the task on each eligible node and adds slots for nodes that need one.
 pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
-    let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
+    let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let mut filled = BTreeSet::new();
     for slot in slots {
-        let TaskSlot::Node(node_id) = &slot.place else {
+        let TaskSlot::Node(node_id) = &slot.id else {
             plan.stop.extend(replicated::remove_slot_tasks(&slot));
             continue;
         };
         match context.view.nodes().get(node_id) {
             None => plan.stop.extend(replicated::remove_slot_tasks(&slot)),
-            Some(node) if node.may_keep_tasks() && meets(node) => {
+            Some(node) if node.may_keep_tasks() && meets_constraints(node) => {
                 if is_slot_filled(&slot) {
                     filled.insert(node_id.clone());
-                    plan.kept.push(slot);
+                    plan.retained.push(slot);
                 }
             }
             Some(_) => {
@@ -31,7 +31,7 @@ pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, sl
             }
         }
     }
-    for node in context.view.nodes().values().filter(|node| node.may_take_tasks() && meets(node)) {
+    for node in context.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node)) {
         if !filled.contains(&node.id) {
             plan.create.push(TaskSlot::Node(node.id.clone()));
         }
@@ -40,8 +40,8 @@ pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, sl
 }
 
 /// Whether the service's constraints allow a task in this slot. A numbered slot names no node and always passes.
-pub(super) fn constraints_allow_slot(view: &View, service: &Service, place: &TaskSlot) -> bool {
-    let TaskSlot::Node(id) = place else { return true };
+pub(super) fn constraints_allow_slot(view: &View, service: &Service, slot_id: &TaskSlot) -> bool {
+    let TaskSlot::Node(id) = slot_id else { return true };
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     view.nodes().get(id).is_some_and(|node| rules.iter().all(|rule| rule.matches(node)))
 }

@@ -15,16 +15,16 @@ use crate::model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
 /// Keeps the slots in progress, and starts more up to the concurrency limit.
 pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
-    let meets = |node: &Node| rules.iter().all(|rule| rule.matches(node));
+    let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
     let mut plan = Plan::default();
     let Some(iteration) = service.job_iteration() else { return plan };
-    let mut begun = BTreeSet::new();
-    let mut at_work = 0;
+    let mut started = BTreeSet::new();
+    let mut active_count = 0;
     for slot in slots.into_iter().flat_map(Slot::split_by_iteration) {
-        let has_place = match &slot.place {
+        let is_placeable = match &slot.id {
             TaskSlot::Slot(_) => true,
             TaskSlot::Node(id) => match context.view.nodes().get(id) {
-                Some(node) => node.may_keep_tasks() && meets(node),
+                Some(node) => node.may_keep_tasks() && meets_constraints(node),
                 None => {
                     plan.stop.extend(replicated::remove_slot_tasks(&slot));
                     continue;
@@ -36,29 +36,29 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
         } else if slot.tasks.iter().any(|task| task.has_completed()) {
             // A node that was considered down may have completed it after all, so the retry is unnecessary.
             plan.stop.extend(shutdown_actions(context, slot.active_tasks().filter(|task| !task.has_completed())));
-            begun.insert(slot.place);
-        } else if !has_place {
+            started.insert(slot.id);
+        } else if !is_placeable {
             plan.stop.extend(shutdown_actions(context, slot.active_tasks()));
-        } else if matches!(slot.place, TaskSlot::Slot(_)) || global::is_slot_filled(&slot) {
-            begun.insert(slot.place.clone());
+        } else if matches!(slot.id, TaskSlot::Slot(_)) || global::is_slot_filled(&slot) {
+            started.insert(slot.id.clone());
             if slot.active_tasks().next().is_some() {
-                at_work += 1;
-                plan.kept.push(slot);
+                active_count += 1;
+                plan.retained.push(slot);
             }
         }
     }
-    let free = |place: &TaskSlot| !begun.contains(place);
+    let free = |slot_id: &TaskSlot| !started.contains(slot_id);
     plan.create = match service.spec.mode {
         _ if context.view.is_job_run_skipped(service) => Vec::new(),
         Mode::ReplicatedJob(job) => {
             let completions = service.job_status.map_or(0, |status| status.completions);
             // A scheduled run starts all its tasks at once.
             let at_once = if service.spec.schedule.is_some() { completions } else { job.max_concurrent };
-            let places = (1..=completions).map(TaskSlot::Slot).filter(free);
-            places.take(usize::try_from(at_once).unwrap_or(usize::MAX).saturating_sub(at_work)).collect()
+            let free_slots = (1..=completions).map(TaskSlot::Slot).filter(free);
+            free_slots.take(usize::try_from(at_once).unwrap_or(usize::MAX).saturating_sub(active_count)).collect()
         }
         _ => {
-            let fit = context.view.nodes().values().filter(|node| node.may_take_tasks() && meets(node));
+            let fit = context.view.nodes().values().filter(|node| node.may_take_tasks() && meets_constraints(node));
             fit.map(|node| TaskSlot::Node(node.id.clone())).filter(free).collect()
         }
     };
@@ -68,11 +68,11 @@ pub(crate) fn plan_job_slots<'a>(context: &Context<'_>, service: &Service, slots
 /// Plans a slot of an earlier iteration: stops it, or lets it finish if runs may overlap.
 fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Slot<'a>, plan: &mut Plan<'a>) {
     let is_scheduled = service.spec.schedule.is_some();
-    // Runs that are tried again for ever would pile up: the present one is their next try.
+    // Runs with unlimited retries would pile up, so the current run counts as their next retry.
     let is_endless = |task: &Task| {
         task.failures > 0 && task.desired_state == TaskState::Ready && task.spec.restart_policy().max_attempts == 0
     };
-    // So would those that wait for another service.
+    // Runs that wait for another service would pile up too.
     let is_over = slot.tasks.iter().any(|task| task.has_completed())
         || slot.active_tasks().any(|task| is_endless(task) || !task.waits_for.is_empty());
     let goes_on = service.allows_overlapping_runs() && !is_over;
@@ -85,7 +85,7 @@ fn plan_earlier_iteration<'a>(context: &Context<'_>, service: &Service, slot: Sl
     let (late, others): (Vec<&Task>, Vec<&Task>) = slot.active_tasks().partition(is_late);
     plan.stop.extend(late.iter().map(|task| vec![schedule::mark_task_missed(task, context.now_ns)]));
     match goes_on {
-        true if late.is_empty() && !others.is_empty() => plan.kept.push(slot),
+        true if late.is_empty() && !others.is_empty() => plan.retained.push(slot),
         true => {}
         false => plan.stop.extend(shutdown_actions(context, others)),
     }
@@ -102,6 +102,6 @@ pub(super) fn slots_still_running(context: &Context<'_>, service: &Service) -> B
 
 /// The changes that shut down those of `tasks` that are still desired.
 fn shutdown_actions<'a>(context: &Context<'_>, tasks: impl IntoIterator<Item = &'a Task>) -> Vec<Vec<StoreAction>> {
-    let wanted = tasks.into_iter().filter(|task| task.is_desired_to_run());
-    wanted.map(|task| vec![shutdown_task_action(task, context.now_ns)]).collect()
+    let active = tasks.into_iter().filter(|task| task.is_desired_to_run());
+    active.map(|task| vec![shutdown_task_action(task, context.now_ns)]).collect()
 }

@@ -44,7 +44,7 @@ use capacity::OverCapacity;
 #[derive(Debug, Default)]
 pub(crate) struct Orchestrator {
     timing: Timing,
-    leads_since_ns: i64,
+    leader_since_ns: i64,
     reader: ChangeReader,
     attention: DirtySet,
     over_capacity: OverCapacity,
@@ -53,9 +53,9 @@ pub(crate) struct Orchestrator {
 }
 
 impl Orchestrator {
-    /// For a manager that has been leader since `leads_since_ns`, in nanoseconds since the epoch by its own clock.
-    pub(crate) fn new(timing: Timing, leads_since_ns: i64) -> Self {
-        Self { timing, leads_since_ns, ..Self::default() }
+    /// For a manager that has been leader since `leader_since_ns`, in nanoseconds since the epoch by its own clock.
+    pub(crate) fn new(timing: Timing, leader_since_ns: i64) -> Self {
+        Self { timing, leader_since_ns, ..Self::default() }
     }
 }
 
@@ -65,23 +65,23 @@ impl Reconciler for Orchestrator {
     }
 
     fn clock_was_set(&mut self, now_ns: i64) {
-        self.leads_since_ns = now_ns;
+        self.leader_since_ns = now_ns;
         // A clock change can affect the wait conditions of any service.
         self.reader = ChangeReader::default();
     }
 
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         // The clock may have been set back.
-        self.leads_since_ns = self.leads_since_ns.min(now_ns);
-        let news = self.reader.read_changes(view, now_ns);
-        let crowded = self.over_capacity.recheck_node_capacity(view, news.as_ref().map(|news| &news.nodes));
+        self.leader_since_ns = self.leader_since_ns.min(now_ns);
+        let changes = self.reader.read_changes(view, now_ns);
+        let crowded = self.over_capacity.recheck_node_capacity(view, changes.as_ref().map(|changes| &changes.nodes));
         // The swarm's default volume affinity concerns every service.
-        let changed = news.filter(|news| !news.cluster).map(|news| {
-            let mut changed = dirty_set::services_affected_by_nodes(view, &news.altered);
-            changed.extend(news.services);
+        let changed = changes.filter(|changes| !changes.cluster).map(|changes| {
+            let mut changed = dirty_set::services_affected_by_nodes(view, &changes.altered);
+            changed.extend(changes.services);
             changed.extend(crowded);
             // Records, which this flag includes, hold and admit services.
-            if news.volumes {
+            if changes.volumes {
                 changed.extend(self.held.iter().cloned());
             }
             let later = dirty_set::dependent_services(view, &changed);
@@ -91,7 +91,7 @@ impl Reconciler for Orchestrator {
         let context = Context {
             view,
             now_ns,
-            leads_since_ns: self.leads_since_ns,
+            leader_since_ns: self.leader_since_ns,
             timing: self.timing,
             over_capacity: &self.over_capacity,
         };
@@ -121,7 +121,7 @@ pub(crate) struct Context<'a> {
     /// Nanoseconds since the epoch.
     pub now_ns: i64,
     /// When this manager became leader or its clock last jumped, in nanoseconds since the epoch.
-    pub leads_since_ns: i64,
+    pub leader_since_ns: i64,
     /// The swarm's timeouts and intervals.
     pub timing: Timing,
     /// Tasks whose reservations no longer fit on their nodes.
@@ -169,9 +169,9 @@ fn reconcile_service(
         return;
     }
     let (updates, service_change) = match service.spec.mode.is_job() || order.stand_in.is_some() {
-        // A job that was changed starts anew.
+        // A changed job restarts instead of getting a rolling update.
         true => (BTreeSet::new(), None),
-        false => update::plan_rolling_update(context, service, &plan.kept, decision),
+        false => update::plan_rolling_update(context, service, &plan.retained, decision),
     };
     if let Some(changed) = service_change {
         decision.push_action(store_update(changed));
@@ -181,32 +181,33 @@ fn reconcile_service(
         decision.changes.push(unit);
     }
     let occupied = single::occupied_slots(context, service);
-    let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.kept, plan.create.len());
-    // A canary is no larger for a larger service.
+    let mut budget = drain::DisruptionBudget::for_service(context, service, &plan.retained, plan.create.len());
+    // Scaling up must not enlarge the canary.
     let before = service.with_pre_update_spec(context.view.has_failed_update(service, context.now_ns));
     let before = before.filter(|_| order.hold_reason.is_none());
-    let taken = if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
-    for place in plan.create {
-        let waits = stopping.contains_key(&place) || taken.contains(&place);
-        if before.as_ref().is_some_and(|before| !global::constraints_allow_slot(context.view, before, &place)) {
+    let still_running =
+        if plan.create.is_empty() { BTreeSet::new() } else { jobs::slots_still_running(context, service) };
+    for slot_id in plan.create {
+        let waits = stopping.contains_key(&slot_id) || still_running.contains(&slot_id);
+        if before.as_ref().is_some_and(|before| !global::constraints_allow_slot(context.view, before, &slot_id)) {
             continue;
         }
         let service = before.as_ref().unwrap_or(service);
         decision.push_action(task::create_task_action(
-            order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &place, waits, ids)),
+            order.hold_task_for_dependencies(task::new_task_for_slot(context, service, &slot_id, waits, ids)),
         ));
     }
-    for slot in &plan.kept {
+    for slot in &plan.retained {
         if update_tasks_in_place(context, stored, slot, decision) {
             continue;
         }
-        let given = restart::SlotInputs {
-            replace: updates.contains(&slot.place),
-            stopping_ns: stopping.get(&slot.place).copied(),
+        let inputs = restart::SlotInputs {
+            replace: updates.contains(&slot.id),
+            stopping_ns: stopping.get(&slot.id).copied(),
             order,
-            occupant: occupied.get(&slot.place),
+            occupant: occupied.get(&slot.id),
         };
-        let unit = restart::reconcile_slot(context, service, slot, given, &mut budget, ids, decision);
+        let unit = restart::reconcile_slot(context, service, slot, inputs, &mut budget, ids, decision);
         if !unit.is_empty() {
             decision.changes.push(unit);
         }
@@ -239,9 +240,9 @@ fn clamp_future_timestamps(
     let is_updated = service.phase().is_active();
     let tasks = slots.iter().flat_map(|slot| &slot.tasks);
     let watched = tasks.filter(|task| is_updated || task.desired_state == TaskState::Ready);
-    let ahead: Vec<Task> = watched.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
-    let any = !ahead.is_empty();
-    ahead.into_iter().for_each(|task| decision.push_action(store_update(task)));
+    let clamped: Vec<Task> = watched.filter_map(|task| task.clamp_timestamps(context.now_ns)).collect();
+    let any = !clamped.is_empty();
+    clamped.into_iter().for_each(|task| decision.push_action(store_update(task)));
     any
 }
 
@@ -249,7 +250,7 @@ fn clamp_future_timestamps(
 #[derive(Debug, Default)]
 pub(crate) struct Plan<'a> {
     /// Slots that stay.
-    pub kept: Vec<slots::Slot<'a>>,
+    pub retained: Vec<slots::Slot<'a>>,
     /// Slots that need a new task.
     pub create: Vec<TaskSlot>,
     /// Atomic action groups that stop the tasks of removed slots.
@@ -272,9 +273,9 @@ pub(crate) fn replace_task(
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     let over_capacity = &OverCapacity::default();
-    let context = Context { view, now_ns, leads_since_ns: now_ns, timing: Timing::default(), over_capacity };
+    let context = Context { view, now_ns, leader_since_ns: now_ns, timing: Timing::default(), over_capacity };
     let service = &view.admitted_service(service);
-    let slot = slots::Slot { place: task.task_slot(), tasks: vec![task] };
+    let slot = slots::Slot { id: task.task_slot(), tasks: vec![task] };
     let replacement = Task { failures: 0, ..restart::new_replacement_task(&context, service, &slot, task, ids) };
     vec![shutdown_task_action(task, now_ns), task::create_task_action(replacement)]
 }

@@ -16,8 +16,8 @@ use crate::store::{ChangeReader, NodeGroup, View, remove, remove_record, update}
 /// A task is orphaned after its node has been unavailable this long.
 pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
 
-/// A node that has not connected this long after it was admitted had its `join` interrupted. If it connects later, it
-/// is told that it was removed, and joins again.
+/// A node that has not connected this long after it was admitted had its `join` interrupted. If it connects later, it is notified that it
+/// was removed, and joins again.
 const NEVER_CONNECTED_TIMEOUT_NS: i64 = 24 * 3600 * SECOND_NS;
 
 /// The reconciler that removes finished and unused objects.
@@ -33,11 +33,11 @@ impl Reconciler for Reaper {
     }
 
     fn decide(&mut self, view: &View, now_ns: i64, _: IdSource<'_>) -> Decision {
-        // The cluster says how much history there may be.
-        let news = self.reader.read_changes(view, now_ns).filter(|news| !news.cluster);
-        let changed = news.map(|mut news| {
-            news.services.extend(services_with_tasks_on(view, news.altered.iter()));
-            news.services
+        // The history limit is a cluster setting, so a cluster change requires a full pass.
+        let changes = self.reader.read_changes(view, now_ns).filter(|changes| !changes.cluster);
+        let changed = changes.map(|mut changes| {
+            changes.services.extend(services_with_tasks_on(view, changes.altered.iter()));
+            changes.services
         });
         let mut decision = Decision::default();
         for id in self.attention.take_services_to_reconcile(view, now_ns, changed) {
@@ -96,7 +96,7 @@ fn reap_service(view: &View, id: &ServiceId, now_ns: i64) -> Decision {
         } else if is_gone && task.desired_state != TaskState::Remove {
             decision.push_action(super::set_desired_state_action(task, TaskState::Remove));
         } else if let Some(changed) = remembered_until_ns.and_then(|_| task.clamp_timestamps(now_ns)) {
-            // Its successor counts from then.
+            // The successor's wait is measured from this timestamp.
             decision.push_action(update(changed));
         } else {
             continue;
@@ -143,7 +143,7 @@ fn orphan_task_if_node_lost(view: &View, task: &Task, now_ns: i64, decision: &mu
     }
     let message = "task orphaned: its node left or has been down for a day";
     let mut orphan = task.with_later_state(TaskState::Orphaned, message, now_ns)?;
-    // Why it did not run is worth knowing still.
+    // Preserve the reason why the task did not run.
     if let Some(reason) = task.error_reason() {
         orphan = orphan.with_error(reason, &task.status.err);
     }
@@ -163,14 +163,14 @@ fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64,
         surplus = expired_run_tasks(view, service, runs);
         slots = slots.into_iter().flat_map(Slot::split_by_iteration).collect();
     }
-    // An update judges by the tasks that it replaced.
+    // An active update needs the tasks that it replaced to evaluate its progress.
     let limit = if service.phase().is_active() { limit.max(2) } else { limit };
     for slot in slots {
         let head = slot.current_task().map(|t| t.id.as_str());
         // The newest task decides when the next is created, even if an older one still runs.
         let newest =
             slot.tasks.iter().max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
-        // The allocator sees by it that the slot has a claim to an address.
+        // Keep the last task that had addresses: it shows the allocator that the slot has a claim to an address.
         let is_waiting = slot.tasks.iter().any(|t| t.is_desired_to_run() && t.state() == TaskState::New);
         let addressed = slot.tasks.iter().filter(|t| is_waiting && !t.networks.is_empty());
         let claim = addressed.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())).map(|t| t.id.as_str());
@@ -192,12 +192,12 @@ fn tasks_beyond_history_limit<'a>(view: &'a View, service: &Service, limit: i64,
     surplus
 }
 
-/// The finished tasks of scheduled runs older than the last `kept`.
-fn expired_run_tasks<'a>(view: &'a View, service: &Service, kept: usize) -> Vec<&'a Task> {
+/// The finished tasks of scheduled runs older than the last `history_limit`.
+fn expired_run_tasks<'a>(view: &'a View, service: &Service, history_limit: usize) -> Vec<&'a Task> {
     let tasks = || view.tasks_of_service(&service.id).map(AsRef::as_ref);
-    let former = tasks().filter_map(|task: &Task| task.job_iteration);
-    let former: BTreeSet<u64> = former.filter(|run| Some(*run) != service.job_iteration()).collect();
-    let old: BTreeSet<u64> = former.into_iter().rev().skip(kept).collect();
+    let past_runs = tasks().filter_map(|task: &Task| task.job_iteration);
+    let past_runs: BTreeSet<u64> = past_runs.filter(|run| Some(*run) != service.job_iteration()).collect();
+    let old: BTreeSet<u64> = past_runs.into_iter().rev().skip(history_limit).collect();
     let is_over = |task: &&Task| !task.is_desired_to_run() && !task.is_on_its_node();
     tasks().filter(|task| task.job_iteration.is_some_and(|run| old.contains(&run))).filter(is_over).collect()
 }

@@ -13,17 +13,17 @@ use crate::store::update;
 pub(super) fn plan_task_move(
     context: &Context<'_>,
     service: &Service,
-    place: &TaskSlot,
+    slot_id: &TaskSlot,
     newest: &Task,
     older: &[&Task],
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Option<Vec<StoreAction>> {
-    let is_coming = newest.node_id.is_empty() && !newest.preferred_node.is_empty();
-    // The scheduler has a reason against that node, or there is no address left.
-    let is_refused = is_coming && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
+    let is_pending_move = newest.node_id.is_empty() && !newest.preferred_node.is_empty();
+    // The scheduler has rejected the preferred node, or no address is free.
+    let is_refused = is_pending_move && newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
     if older.is_empty() && is_refused {
-        // Nothing runs in its place: any node will do.
+        // No older task runs in the slot, so accept any node.
         return Some(vec![update(Task { preferred_node: NodeId::default(), ..newest.clone() })]);
     }
     if older.is_empty()
@@ -31,7 +31,7 @@ pub(super) fn plan_task_move(
         && newest.is_running_as_desired()
         && service.phase() == Phase::Idle
     {
-        let mut task = new_task_for_slot(context, service, place, false, ids);
+        let mut task = new_task_for_slot(context, service, slot_id, false, ids);
         task.preferred_node.clone_from(&newest.preferred_node);
         task.restarts_ns.clone_from(&newest.restarts_ns);
         return Some(vec![create_task_action(task)]);
@@ -45,10 +45,10 @@ pub(super) fn plan_task_move(
 
 /// Ends the newest of a slot's tasks, and keeps the older ones where they are.
 pub(super) fn abort_task_move(context: &Context<'_>, newest: &Task, older: &[&Task]) -> Vec<StoreAction> {
-    let stays = |task: &&&Task| task.is_moving_to_other_node();
-    let stays = older
+    let moving = |task: &&&Task| task.is_moving_to_other_node();
+    let moving = older
         .iter()
-        .filter(stays)
+        .filter(moving)
         .map(|task| update(Task { preferred_node: task.node_id.clone(), ..Task::clone(task) }));
-    std::iter::once(shutdown_task_action(newest, context.now_ns)).chain(stays).collect()
+    std::iter::once(shutdown_task_action(newest, context.now_ns)).chain(moving).collect()
 }

@@ -19,16 +19,16 @@ pub(crate) fn plan_replicated_slots<'a>(
 ) -> Plan<'a> {
     let replicas = usize::try_from(service.effective_replicas(replicas)).unwrap_or(usize::MAX);
     // A slot of a service that was global before has no number.
-    let (mut kept, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.place, TaskSlot::Slot(_)));
+    let (mut retained, foreign): (Vec<_>, Vec<_>) = slots.into_iter().partition(|s| matches!(s.id, TaskSlot::Slot(_)));
     let mut removed = foreign;
-    if kept.len() > replicas {
+    if retained.len() > replicas {
         let mut order = match service.has_volume_affinity() {
-            true => volumes::slot_removal_order(context.view, service, &kept),
-            false => slot_removal_order(context.view, service, &kept),
+            true => volumes::slot_removal_order(context.view, service, &retained),
+            false => slot_removal_order(context.view, service, &retained),
         };
         let is_old = |task: &Task| context.view.is_task_outdated(service, task);
         let is_proven =
-            |&index: &usize| kept[index].has_running_task() && kept[index].current_task().is_some_and(is_old);
+            |&index: &usize| retained[index].has_running_task() && retained[index].current_task().is_some_and(is_old);
         // While an update is held back, keep at least one running task of the old specification.
         if service.is_rollout_paused_or_canary()
             && let Some(proven) = order.iter().rposition(is_proven)
@@ -36,19 +36,19 @@ pub(crate) fn plan_replicated_slots<'a>(
             order[proven..].rotate_left(1);
         }
         let surplus: BTreeSet<TaskSlot> =
-            order.iter().take(kept.len() - replicas).map(|&i| kept[i].place.clone()).collect();
-        let (go, stay): (Vec<_>, Vec<_>) = kept.into_iter().partition(|s| surplus.contains(&s.place));
-        removed.extend(go);
-        kept = stay;
+            order.iter().take(retained.len() - replicas).map(|&i| retained[i].id.clone()).collect();
+        let (dropped, stay): (Vec<_>, Vec<_>) = retained.into_iter().partition(|s| surplus.contains(&s.id));
+        removed.extend(dropped);
+        retained = stay;
     }
-    let used: BTreeSet<&TaskSlot> = kept.iter().map(|s| &s.place).collect();
+    let used: BTreeSet<&TaskSlot> = retained.iter().map(|s| &s.id).collect();
     let blank = (1_u64..).filter(|slot| !service.volume_nodes.contains_key(slot));
     let free = volumes::volume_slots_by_recency(service)
         .chain(blank)
         .map(TaskSlot::Slot)
-        .filter(|place| !used.contains(place));
-    let create = free.take(replicas.saturating_sub(kept.len())).collect();
-    Plan { create, stop: removed.iter().flat_map(remove_slot_tasks).collect(), kept }
+        .filter(|slot_id| !used.contains(slot_id));
+    let create = free.take(replicas.saturating_sub(retained.len())).collect();
+    Plan { create, stop: removed.iter().flat_map(remove_slot_tasks).collect(), retained }
 }
 
 /// Atomic action groups that remove all of the slot's tasks, including its history.
@@ -84,9 +84,9 @@ fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec
 
 /// Puts the first of each group first, then the second of each, and so on.
 fn interleave_by_group<Group: Ord>(indices: &mut Vec<usize>, group: impl Fn(usize) -> Group) {
-    let mut seen: BTreeMap<Group, usize> = BTreeMap::new();
-    let turn = |&index: &usize| (*seen.entry(group(index)).and_modify(|turn| *turn += 1).or_default(), index);
-    let mut turns: Vec<(usize, usize)> = indices.iter().map(turn).collect();
-    turns.sort_by_key(|(turn, _)| *turn);
-    *indices = turns.into_iter().map(|(_, index)| index).collect();
+    let mut counts: BTreeMap<Group, usize> = BTreeMap::new();
+    let rank = |&index: &usize| (*counts.entry(group(index)).and_modify(|rank| *rank += 1).or_default(), index);
+    let mut ranked: Vec<(usize, usize)> = indices.iter().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    *indices = ranked.into_iter().map(|(_, index)| index).collect();
 }

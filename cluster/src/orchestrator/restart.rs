@@ -25,17 +25,17 @@ use crate::store::update;
 /// The reason shown for a task whose update is deferred.
 const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again";
 
-/// Restarts of the slot that count against the policy's limit at the time when `task` ended. What back-off has added to the delays is
-/// no part of the window, or a task that always fails would never reach the limit.
+/// Restarts of the slot that count against the policy's limit at the time when `task` ended. Backoff time is excluded from the window, or a
+/// task that always fails would never reach the limit.
 fn restarts_within_window(task: &Task) -> Vec<i64> {
     let policy = task.spec.restart_policy();
     let mut since = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
     let failures = (0..=task.failures).rev().chain(std::iter::repeat(0));
-    let within = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&at, failures)| {
+    let in_window = task.restarts_ns.iter().rev().zip(failures).filter_map(|(&at, failures)| {
         since = since.saturating_sub(policy.backoff_after_failures(failures) - policy.backoff_after_failures(0));
         (at >= since).then_some(at)
     });
-    let mut counted: Vec<i64> = within.collect();
+    let mut counted: Vec<i64> = in_window.collect();
     counted.reverse();
     counted
 }
@@ -45,7 +45,7 @@ fn counts_as_restart_attempt(task: &Task) -> bool {
     task.state() > TaskState::Running && !task.was_ended_by_platform()
 }
 
-/// Whether the policy lets a task that ended (or lost its node) be replaced. The answer does not change with time.
+/// Whether the policy lets a task that ended (or lost its node) be replaced. The result does not depend on the time.
 pub(crate) fn restart_policy_allows_restart(task: &Task) -> bool {
     let policy = task.spec.restart_policy();
     match policy.condition {
@@ -107,16 +107,16 @@ pub(super) fn reconcile_slot(
     context: &Context<'_>,
     service: &Service,
     slot: &Slot<'_>,
-    given: SlotInputs<'_>,
+    inputs: SlotInputs<'_>,
     budget: &mut DisruptionBudget,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
     let active: Vec<&Task> = slot.active_tasks().collect();
-    if given.replace {
-        return replace_slot_task_for_update(context, service, slot, given.order, ids);
+    if inputs.replace {
+        return replace_slot_task_for_update(context, service, slot, inputs.order, ids);
     }
-    if let Some(unit) = discard_outdated_held_tasks(context, service, slot, given.order, ids) {
+    if let Some(unit) = discard_outdated_held_tasks(context, service, slot, inputs.order, ids) {
         return unit;
     }
     let Some((newest, older)) = active.split_last() else {
@@ -125,7 +125,7 @@ pub(super) fn reconcile_slot(
     let lost = |task: &Task| task.state() > TaskState::Running || drain::must_evict_task_now(context, task);
     let stop = |tasks: &[&Task]| tasks.iter().map(|t| shutdown_task_action(t, context.now_ns)).collect::<Vec<_>>();
     if lost(newest) {
-        // Start-first: what still runs is better than what failed.
+        // Start-first: keep the older task that still runs instead of its failed replacement.
         if older.iter().any(|t| !lost(t)) {
             return relocate::abort_task_move(context, newest, older);
         }
@@ -144,8 +144,8 @@ pub(super) fn reconcile_slot(
     if drain::is_moving_off_drained_node(context, newest) {
         return drain::move_off_drained_node(context, service, slot, newest, budget, ids);
     }
-    let has_no_place = newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
-    if has_no_place
+    let is_unschedulable = newest.state() < TaskState::Assigned && !newest.status.err.is_empty();
+    if is_unschedulable
         && older.iter().any(|t| drain::is_moving_off_drained_node(context, t))
         && budget.try_reserve_task_stop()
     {
@@ -154,25 +154,25 @@ pub(super) fn reconcile_slot(
     if let Some(unit) = drain::report_address_shortage(context, newest, older) {
         return unit;
     }
-    if has_no_place
+    if is_unschedulable
         && !older.is_empty()
         && older.iter().all(|task| can_cancel_replacement(context, service, task, newest))
     {
         return stop(&[newest]);
     }
-    if let Some(unit) = relocate::plan_task_move(context, service, &slot.place, newest, older, ids, decision) {
+    if let Some(unit) = relocate::plan_task_move(context, service, &slot.id, newest, older, ids, decision) {
         return unit;
     }
     if newest.state() == TaskState::Ready
         && newest.spec.single
         && !older.is_empty()
-        && given.order.hold_reason.is_none()
+        && inputs.order.hold_reason.is_none()
     {
         // Both tasks already existed when the service was made `--single`.
         return stop(older);
     }
     if newest.desired_state == TaskState::Ready {
-        return release_waiting_task(context, newest, given, decision).into_iter().collect();
+        return release_waiting_task(context, newest, inputs, decision).into_iter().collect();
     }
     let is_left_behind = is_update_deferred(context, service, slot) && context.view.is_task_outdated(service, newest);
     drain::set_stay_reason(newest, TaskReason::UpdateDeferred, if is_left_behind { UPDATE_DEFERRED_REASON } else { "" })
@@ -187,7 +187,7 @@ fn restart_lost_tasks(
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> Vec<StoreAction> {
-    // One that failed while it still waited (its image is not there, say) uses up its own delay first.
+    // A task that failed during its delay (for example, on a missing image) waits out that delay first.
     if newest.state() > TaskState::Running && context.now_ns < newest.not_before_ns {
         decision.schedule_wakeup(newest.not_before_ns);
         return Vec::new();
@@ -221,10 +221,10 @@ fn discard_outdated_held_tasks(
 /// needs a replacement with its own specification.
 fn needs_old_spec_replacement(context: &Context<'_>, service: &Service, task: &Task, successor: &Task) -> bool {
     let is_old = |task| context.view.is_task_outdated(service, task);
-    let goes = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
+    let is_lost = || task.state() > TaskState::Running || eviction_reason(context, task).is_some();
     // A replacement with the old specification can also count as up to date, depending on its node.
     let is_updates = || successor.spec_version != task.spec_version && !is_old(successor);
-    service.phase() == Phase::Paused && is_old(task) && is_updates() && goes() && restart_policy_allows_restart(task)
+    service.phase() == Phase::Paused && is_old(task) && is_updates() && is_lost() && restart_policy_allows_restart(task)
 }
 
 /// Whether a running task no longer needs its `successor`, for example because its node is no longer drained.
@@ -259,9 +259,9 @@ fn restart_ended_slot_if_due(
 /// `max_replicas_per_node` place or guarded volume, the old one must stop first.
 fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
-    let wanted: Vec<_> = service.spec.endpoint.host_ports().collect();
-    let is_in_the_way = |task: &Task| task.host_ports().any(|port| wanted.contains(&port));
-    let may_overlap = !service.spec.task.single && !slot.active_tasks().any(is_in_the_way);
+    let desired_ports: Vec<_> = service.spec.endpoint.host_ports().collect();
+    let has_port_conflict = |task: &Task| task.host_ports().any(|port| desired_ports.contains(&port));
+    let may_overlap = !service.spec.task.single && !slot.active_tasks().any(has_port_conflict);
     order == UpdateOrder::StartFirst
         && slot.has_running_task()
         && may_overlap
@@ -276,17 +276,17 @@ fn is_blocked_by_max_replicas(context: &Context<'_>, service: &Service, slot: &S
         return false;
     };
     let (rules, nodes) = (constraints::parse_stored_constraints(&placement.constraints), context.view.nodes());
-    let takes = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
+    let is_eligible = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
     if let Some(home) = slot.current_task().and_then(|task| nodes.get(service.node_holding_slot_volumes(task.slot)?)) {
-        let there = context
+        let tasks_on_node = context
             .view
             .tasks_of_node(&home.id)
             .filter(|task| task.service_id == service.id && task.is_desired_to_run());
-        return rules.iter().all(|rule| rule.matches(home)) && there.count() as u64 >= each;
+        return rules.iter().all(|rule| rule.matches(home)) && tasks_on_node.count() as u64 >= each;
     }
-    let places = each.saturating_mul(nodes.values().filter(takes).count() as u64);
-    places <= service.effective_replicas(replicas)
-        && slot.active_tasks().filter_map(|task| nodes.get(&task.node_id)).any(|it| takes(&it))
+    let capacity = each.saturating_mul(nodes.values().filter(is_eligible).count() as u64);
+    capacity <= service.effective_replicas(replicas)
+        && slot.active_tasks().filter_map(|task| nodes.get(&task.node_id)).any(|it| is_eligible(&it))
 }
 
 fn replace_slot_task_for_update(
@@ -297,17 +297,13 @@ fn replace_slot_task_for_update(
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     let start_first = uses_start_first_order(context, service, slot);
-    // Start-first keeps what runs, and nothing else.
+    // Start-first keeps only the running tasks.
     let ended = slot.active_tasks().filter(|t| !start_first || t.state() != TaskState::Running);
     let mut unit: Vec<_> = ended.map(|t| shutdown_task_action(t, context.now_ns)).collect();
     let waits = !start_first && slot.tasks.iter().any(|t| task_may_still_run(context.view, t));
-    unit.push(create_task_action(order.hold_task_for_dependencies(new_task_for_slot(
-        context,
-        service,
-        &slot.place,
-        waits,
-        ids,
-    ))));
+    unit.push(create_task_action(
+        order.hold_task_for_dependencies(new_task_for_slot(context, service, &slot.id, waits, ids)),
+    ));
     unit
 }
 
@@ -321,15 +317,15 @@ pub(super) fn new_replacement_task(
     ids: IdSource<'_>,
 ) -> Task {
     let moved = old.state() <= TaskState::Running || old.state() == TaskState::Orphaned;
-    let mut task = new_task_for_slot(context, service, &slot.place, true, ids);
+    let mut task = new_task_for_slot(context, service, &slot.id, true, ids);
     task.job_iteration = old.job_iteration;
     if service.is_rollout_paused_or_canary() && context.view.is_task_outdated(service, old) {
-        // An update that waits spreads no further through restarts.
+        // Keep the old spec, so that restarts do not advance a paused or canary update.
         task.spec.clone_from(&old.spec);
         task.spec_version = old.spec_version;
         task.endpoint.clone_from(&old.endpoint);
     }
-    // By what it is, not by its version: a new number of replicas makes another version, too.
+    // Compare specs, not versions: changing the replica count also creates a new version.
     let is_the_same_again = task.spec == old.spec;
     task.failures = if is_the_same_again { old.consecutive_failure_count() } else { 0 };
     let policy = task.spec.restart_policy();

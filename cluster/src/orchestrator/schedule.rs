@@ -22,6 +22,7 @@ pub(crate) fn start_due_run(
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) -> bool {
+    // Missed runs are recorded as tasks, in the same transaction as the next run time, so that a new leader neither repeats nor loses them.
     let (Some(schedule), Some(status)) = (&service.spec.schedule, service.job_status) else { return false };
     let now_ns = context.now_ns;
     let planned_ns = status.next_execution_ns;

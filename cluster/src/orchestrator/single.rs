@@ -29,9 +29,9 @@ pub(super) struct Occupant {
 
 /// The slots of a service that are not yet free for another task; none if its tasks may run side by side.
 pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeMap<TaskSlot, Occupant> {
-    let mut places: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
+    let mut occupied: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
     if !service.spec.task.single {
-        return places;
+        return occupied;
     }
     for task in context.view.tasks_of_service(&service.id).chain(removed_same_name_service_tasks(context.view, service))
     {
@@ -40,11 +40,11 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
                 // The end of another service's task does not trigger reconciliation of this one, so poll.
                 occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
             }
-            let last = places.entry(task.task_slot()).or_insert_with(|| occupant.clone());
+            let last = occupied.entry(task.task_slot()).or_insert_with(|| occupant.clone());
             *last = occupant.max(last.clone());
         }
     }
-    places
+    occupied
 }
 
 /// The remaining `--single` tasks of removed services with the same name.
@@ -62,21 +62,21 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
         return None;
     }
     let (since_ns, name) = match context.view.nodes().get(&task.node_id) {
-        // It may never have been told to stop the task by itself, and the managers give that up after a day only.
+        // The node may never have been instructed to self-fence this task, and the managers orphan it only after a day.
         Some(node) if node.is_down() && !task.stops_on_lease_expiry() && task.state() != TaskState::Orphaned => {
             let name = node.hostname();
             let reason = format!("waits until node {name} answers or is removed: it may run the task before it still");
             return Some(Occupant { until_ns: i64::MAX, reason });
         }
         Some(node) if node.is_down() => (node.status.since_ns, node.hostname()),
-        // It was given up long after its node had stopped it.
+        // The task was orphaned long after its node had stopped it.
         Some(_) if task.state() == TaskState::Orphaned => return None,
         Some(_) => return Some(Occupant { until_ns: i64::MAX, reason: String::new() }),
         None if task.state() == TaskState::Orphaned => (task.applied_at_ns(), task.node_id.as_str()),
         None => (context.now_ns, task.node_id.as_str()),
     };
     let alone_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.stop_grace_period_ns());
-    let until_ns = since_ns.max(context.leads_since_ns).saturating_add(alone_ns);
+    let until_ns = since_ns.max(context.leader_since_ns).saturating_add(alone_ns);
     let reason = format!("waits until node {name} has surely stopped the task before it");
     (until_ns > context.now_ns).then_some(Occupant { until_ns, reason })
 }
@@ -85,7 +85,7 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
 /// epoch.
 pub(super) fn orphan_retention_deadline_ns(view: &View, task: &Task) -> Option<i64> {
     let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
-    // One of the same name may follow a service that was removed.
+    // A removed service may be followed by a new one of the same name.
     let is_remembered = task.spec.single
         && task.state() == TaskState::Orphaned
         && (has_service() || !view.nodes().contains_key(&task.node_id));

@@ -13,11 +13,11 @@ pub(crate) const STOP_WAIT_NS: i64 = 60 * SECOND_NS;
 /// kill.
 const STOP_MARGIN_NS: i64 = 35 * SECOND_NS;
 
-/// The tasks, living and dead, of one slot.
+/// The active and terminated tasks of one slot.
 #[derive(Debug, Clone)]
 pub(crate) struct Slot<'a> {
     /// The slot's identifier.
-    pub place: TaskSlot,
+    pub id: TaskSlot,
     /// Oldest first, except that among tasks desired to run, those matching the service spec come last. Never empty;
     /// excludes tasks marked for removal.
     pub tasks: Vec<&'a Task>,
@@ -40,7 +40,7 @@ impl<'a> Slot<'a> {
         for task in self.tasks {
             iterations.entry(task.job_iteration).or_default().push(task);
         }
-        iterations.into_values().map(|tasks| Self { place: self.place.clone(), tasks }).collect()
+        iterations.into_values().map(|tasks| Self { id: self.id.clone(), tasks }).collect()
     }
 
     /// Whether no node accepts the slot's task and it has no capacity to reclaim: it never ran, or ran on a node that
@@ -66,13 +66,13 @@ pub(crate) fn service_slots<'a>(view: &'a View, service: &Service) -> Vec<Slot<'
     let fits = |task: &Task| !view.is_task_outdated(service, task);
     slots
         .into_iter()
-        .map(|(place, mut tasks)| {
+        .map(|(id, mut tasks)| {
             tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
             if tasks.iter().filter(|task| task.is_desired_to_run()).count() > 1 {
-                // What ran before an update that is taken back is newer than what the update made.
+                // In a rollback, a task from before the update sorts as newer than one that the update created.
                 tasks.sort_by_cached_key(|task| task.is_desired_to_run() && fits(task));
             }
-            Slot { place, tasks }
+            Slot { id, tasks }
         })
         .collect()
 }
@@ -85,16 +85,16 @@ pub(crate) fn task_may_still_run(view: &View, task: &Task) -> bool {
 /// The service's slots that have a stopping task, with the nanoseconds that the stop may take. Includes scaled-down
 /// slots, which may be needed again.
 pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlot, i64> {
-    let mut places = BTreeMap::new();
+    let mut waits = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
         let longest = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
         // However long it takes, a successor must not write to the same files. A node that hangs goes down.
         let is_writer = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
         let wait = if is_writer { i64::MAX } else { STOP_WAIT_NS.max(longest.saturating_add(STOP_MARGIN_NS)) };
-        let longest = places.entry(task.task_slot()).or_insert(wait);
+        let longest = waits.entry(task.task_slot()).or_insert(wait);
         *longest = wait.max(*longest);
     }
-    places
+    waits
 }
 
 #[cfg(test)]
@@ -105,7 +105,7 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn nobody_takes_the_place_of_a_task_that_still_serves() {
+    fn replacement_task_wait_covers_stop_drain_time() {
         let wait = |drain_seconds: i64| {
             let spec = TaskSpec { stop_drain_ns: Some(drain_seconds * SECOND_NS), ..TaskSpec::default() };
             let task = Task {

@@ -15,18 +15,21 @@ use crate::store::create as store_create;
 pub(crate) fn new_task_for_slot(
     context: &Context<'_>,
     service: &Service,
-    place: &TaskSlot,
+    slot_id: &TaskSlot,
     waits: bool,
     ids: IdSource<'_>,
 ) -> Task {
     let id = TaskId::from(ids());
     let spec = &service.spec;
-    let (slot, node_id, place) = match place {
+    let (slot, node_id, slot_id) = match slot_id {
         TaskSlot::Slot(number) => (*number, NodeId::default(), number.to_string()),
         TaskSlot::Node(node) => (0, node.clone(), node.to_string()),
     };
     Task {
-        annotations: Annotations { name: format!("{}.{place}.{id}", spec.annotations.name), ..Annotations::default() },
+        annotations: Annotations {
+            name: format!("{}.{slot_id}.{id}", spec.annotations.name),
+            ..Annotations::default()
+        },
         id,
         spec: spec.task.clone(),
         spec_version: service.spec_version,
@@ -52,8 +55,8 @@ pub(crate) fn create_task_action(task: Task) -> StoreAction {
 /// The service's endpoint with the ports allocated so far. The allocator fills in the rest.
 fn task_endpoint(context: &Context<'_>, service: &Service) -> Endpoint {
     let EndpointSpec { mode, ports, .. } = service.spec.endpoint.clone();
-    let given = service.allocated_ports();
-    let ports = if ports_match(&ports, given) { given.to_vec() } else { ports };
+    let allocated = service.allocated_ports();
+    let ports = if ports_match(&ports, allocated) { allocated.to_vec() } else { ports };
     Endpoint { mode, ports, virtual_ips: Vec::new(), route_ports: task_route_ports(context, service) }
 }
 

@@ -1,4 +1,4 @@
-//! Rolling updates: which outdated slots are replaced now, and how the update as a whole stands.
+//! Rolling updates: selects the outdated slots to replace next, and tracks the update's overall status.
 //!
 //! Stateless between calls. An *attempt* is a task created for the spec version that started the update, or a later one
 //! (scaling also creates a version). The attempts' states determine how many slots are in progress, done and failed.
@@ -97,13 +97,13 @@ fn mark_in_place_update_completed(context: &Context<'_>, service: &Service) -> O
 /// Whether the slot's next task can run on only one node, which accepts no tasks. The slot is updated when the node
 /// accepts them again.
 pub(super) fn is_update_deferred(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let Some(node) = service.required_node_for_slot(&slot.place).and_then(|id| context.view.nodes().get(id)) else {
+    let Some(node) = service.required_node_for_slot(&slot.id).and_then(|id| context.view.nodes().get(id)) else {
         return false;
     };
-    if matches!(slot.place, TaskSlot::Node(_)) || slot.has_running_task() {
-        return service.update_skips_slot(&slot.place, node);
+    if matches!(slot.id, TaskSlot::Node(_)) || slot.has_running_task() {
+        return service.update_skips_slot(&slot.id, node);
     }
-    // Where nothing runs, it is a new task that waits for the node.
+    // In a slot with no running task, a new task waits for the node.
     let waits = |task: &Task| task.state() == TaskState::Pending && !context.view.is_task_outdated(service, task);
     !node.may_take_tasks() && slot.current_task().is_some_and(waits)
 }
@@ -190,7 +190,7 @@ impl<'a> SlotProgress<'a> {
 /// deadline if known.
 fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor: i64, now_ns: i64) -> Option<Option<i64>> {
     let until = task.is_running_as_desired().then(|| task.status.running_at_ns.saturating_add(monitor));
-    // Other limits begin the count of failures anew.
+    // A change of resource limits resets the failure count.
     let is_alike =
         |other: &Task| other.spec.container == task.spec.container && other.spec.force_update == task.spec.force_update;
     let has_failed = task.failures > 0
@@ -219,7 +219,7 @@ fn apply_failure_action(
     rollback: bool,
 ) -> Option<Service> {
     let failed: Vec<&Task> = progress.iter().filter_map(|p| p.failure).collect();
-    // A canary is judged by itself.
+    // During a canary, the failure ratio counts only the attempted slots.
     let total =
         progress.iter().filter(|p| p.dirty && service.unpromoted_canary_count().is_none() || p.attempted).count();
     #[allow(clippy::cast_precision_loss)]
@@ -230,7 +230,7 @@ fn apply_failure_action(
     }
     let mut service = service.clone();
     let before = service.update_status.take().unwrap_or_default();
-    let because = match culprit.state() {
+    let reason = match culprit.state() {
         state if state < TaskState::Running => {
             let deadline = duration::display(config.progress_deadline_ns);
             format!("because task {} got no further within {deadline}", culprit.id)
@@ -238,41 +238,42 @@ fn apply_failure_action(
         _ => format!("due to failure or early termination of task {}", culprit.id),
     };
     // "; " is reserved for what a rollback has to give up.
-    let because = match culprit.status.err.as_str() {
-        "" => because,
-        error => format!("{because}: {}", error.replace("; ", ", ")),
+    let reason = match culprit.status.err.as_str() {
+        "" => reason,
+        error => format!("{reason}: {}", error.replace("; ", ", ")),
     };
     // A paused node catches up after later changes, and rolling those back would not help.
-    let has_way_back =
+    let can_roll_back =
         service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec));
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
-        UpdateFailureAction::Rollback if !rollback && has_way_back => {
-            service = start_automatic_rollback(context, service, &because);
+        UpdateFailureAction::Rollback if !rollback && can_roll_back => {
+            service = start_automatic_rollback(context, service, &reason);
         }
         // A rollback that fails is never rolled back again.
         _ if rollback => {
-            let message = format!("rollback paused {because}");
+            let message = format!("rollback paused {reason}");
             service.update_status = Some(UpdateStatus { state: UpdateState::RollbackPaused, message, ..before });
         }
         _ => {
-            let message = format!("update paused {because}");
+            let message = format!("update paused {reason}");
             service.update_status = Some(UpdateStatus { state: UpdateState::Paused, message, ..before });
         }
     }
     Some(service)
 }
 
-/// The service with its failed update being rolled back. `because` continues the status message.
-pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Service, because: &str) -> Service {
+/// The service with its failed update being rolled back. `reason` continues the status message.
+pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Service, reason: &str) -> Service {
     let previous = service.previous_spec.take().unwrap_or_default();
     service.spec = previous.clone();
-    let without = drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
+    let dropped_note =
+        drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
     context.view.force_update_to_change_egress(&previous, &mut service.spec);
     context.view.restrict_in_place_updates(&mut service.spec.task.container);
     service.previous_spec_version = 0;
     service.spec_version = context.view.version() + 1;
-    let message = format!("{ROLLED_BACK}{because}{without}");
+    let message = format!("{ROLLED_BACK}{reason}{dropped_note}");
     service.update_status = Some(UpdateStatus {
         state: UpdateState::RollbackStarted,
         started_at_ns: context.now_ns,
@@ -288,23 +289,23 @@ pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Servi
 fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
     let Service { id, spec, .. } = service;
     let others = || view.services().values().filter(|other| other.id != *id);
-    let mut said = String::new();
+    let mut notes = String::new();
     spec.endpoint.ports.retain(|port| {
         if view.enabled_proxy().is_some_and(|proxy| port.is_used_by(proxy)) {
-            said += &format!("; the proxy has its port {} now", port.published_port);
+            notes += &format!("; the proxy has its port {} now", port.published_port);
             return false;
         }
         let Some(other) = others().find(|other| other.conflicting_port(port).is_some()) else { return true };
-        said += &format!("; service {} has its port {} now", other.name(), port.published_port);
+        notes += &format!("; service {} has its port {} now", other.name(), port.published_port);
         false
     });
     for network in spec.task.networks.iter_mut().filter(|network| !network.virtual_address.is_empty()) {
         if let Some(holder) = describe_address_owner(view, id.as_str(), &network.target, &network.virtual_address) {
-            said += &format!("; {holder} has its address {} now", network.virtual_address);
+            notes += &format!("; {holder} has its address {} now", network.virtual_address);
             network.virtual_address.clear();
         }
     }
-    said
+    notes
 }
 
 /// Drops from a rolled-back service the routes that another service has taken since, and restores its route ports in the
@@ -328,24 +329,32 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
     message
 }
 
-/// Describes the object that holds an address of a network, ignoring the virtual IP of the service `own`.
-fn describe_address_owner(view: &View, own: &str, network: &NetworkId, address: &str) -> Option<String> {
-    let is_it = |on: &NetworkId, other: &str| on == network && other.split('/').next() == address.split('/').next();
-    let mut others = view.services().values().filter(|other| other.id.as_str() != own);
-    if let Some(other) = others.find(|it| it.virtual_ips().iter().any(|vip| is_it(&vip.network_id, &vip.address))) {
+/// Describes the object that holds an address of a network, ignoring the virtual IP of the service `service_id`.
+fn describe_address_owner(view: &View, service_id: &str, network: &NetworkId, address: &str) -> Option<String> {
+    let matches = |network_id: &NetworkId, other: &str| {
+        network_id == network && other.split('/').next() == address.split('/').next()
+    };
+    let mut others = view.services().values().filter(|other| other.id.as_str() != service_id);
+    if let Some(other) = others.find(|it| it.virtual_ips().iter().any(|vip| matches(&vip.network_id, &vip.address))) {
         return Some(format!("service {}", other.name()));
     }
     let mut tasks = view.tasks_of_network(network).filter(|task| task.state() <= TaskState::Running);
-    if let Some(task) = tasks.find(|task| task.networks.iter().any(|leg| is_it(&leg.network_id, &leg.address))) {
+    if let Some(task) =
+        tasks.find(|task| task.networks.iter().any(|endpoint| matches(&endpoint.network_id, &endpoint.address)))
+    {
         return Some(format!("task {}", task.id));
     }
     let mut nodes = view.nodes_of_network(network);
-    if let Some(node) = nodes.find(|node| node.attachments.iter().any(|leg| is_it(&leg.network_id, &leg.address))) {
+    if let Some(node) =
+        nodes.find(|node| node.attachments.iter().any(|endpoint| matches(&endpoint.network_id, &endpoint.address)))
+    {
         return Some(format!("node {}", node.hostname()));
     }
-    let lent =
-        view.attachments().values().find(|lent| lent.is_allocated() && is_it(&lent.network_id, &lent.address))?;
-    Some(format!("container {}", lent.container_name))
+    let attachment = view
+        .attachments()
+        .values()
+        .find(|attachment| attachment.is_allocated() && matches(&attachment.network_id, &attachment.address))?;
+    Some(format!("container {}", attachment.container_name))
 }
 
 fn choose_slots_to_update(
@@ -356,31 +365,31 @@ fn choose_slots_to_update(
     rollback: bool,
     decision: &mut Decision,
 ) -> (BTreeSet<TaskSlot>, Option<Service>) {
-    let mut places = match usize::try_from(config.parallelism) {
+    let mut capacity = match usize::try_from(config.parallelism) {
         // Unlimited parallelism would replace all the tasks that still work.
         Ok(0) if progress.iter().any(|p| p.is_doubted) => 0,
         Ok(0) | Err(_) => usize::MAX,
-        Ok(places) => places,
+        Ok(capacity) => capacity,
     };
     for until in progress.iter().filter_map(|p| p.busy) {
-        places = places.saturating_sub(1);
+        capacity = capacity.saturating_sub(1);
         if let Some(until) = until {
             decision.schedule_wakeup(until);
         }
     }
-    // What does not run anyway goes first; what failed before goes last.
+    // Update slots that are not running first, and slots that failed before last.
     let mut waiting: Vec<&SlotProgress<'_>> = progress.iter().filter(|p| p.dirty && p.busy.is_none()).collect();
     if waiting.is_empty() {
         return finish_update(context, service, progress, rollback, decision);
     }
     if let Some(canary) = service.unpromoted_canary_count().filter(|_| !rollback) {
-        let made = progress.iter().filter(|p| p.is_canary).count();
-        if made >= canary {
+        let canary_count = progress.iter().filter(|p| p.is_canary).count();
+        if canary_count >= canary {
             return (BTreeSet::new(), pause_after_canary_succeeds(context, service, progress, decision));
         }
-        places = places.min(canary - made);
+        capacity = capacity.min(canary - canary_count);
     }
-    // A slot that will find no room this time either would hold up all after it.
+    // A slot that cannot be scheduled this time either would block all later slots.
     let fit_again = waiting.iter().filter_map(|p| p.slot.current_task()).all(|task| {
         has_same_requirements(service, task) && context.view.node_of(task).is_none_or(|node| node.may_take_tasks())
     });
@@ -389,15 +398,15 @@ fn choose_slots_to_update(
             p.failure.is_some(),
             fit_again && p.slot.is_unschedulable(context.view),
             p.slot.has_running_task(),
-            p.slot.place.clone(),
+            p.slot.id.clone(),
         )
     });
     let mut chosen = BTreeSet::new();
-    for each in waiting.into_iter().take(places) {
+    for each in waiting.into_iter().take(capacity) {
         if each.next_retry_time_ns() > context.now_ns {
             decision.schedule_wakeup(each.next_retry_time_ns());
         } else {
-            chosen.insert(each.slot.place.clone());
+            chosen.insert(each.slot.id.clone());
         }
     }
     (chosen, None)
@@ -405,10 +414,10 @@ fn choose_slots_to_update(
 
 /// Whether the service's new tasks have the same node requirements as this one.
 fn has_same_requirements(service: &Service, task: &Task) -> bool {
-    let wanted = &service.spec.task;
-    task.spec.placement == wanted.placement
-        && task.spec.resources.reservations == wanted.resources.reservations
-        && task.spec.container.devices == wanted.container.devices
+    let desired = &service.spec.task;
+    task.spec.placement == desired.placement
+        && task.spec.resources.reservations == desired.resources.reservations
+        && task.spec.container.devices == desired.container.devices
         && task.host_ports().eq(service.spec.endpoint.host_ports())
 }
 
@@ -459,10 +468,10 @@ fn finish_update(
     };
     let before = service.update_status.clone().unwrap_or_default();
     // What the rollback had to drop.
-    let without = before.message.find("; ").filter(|_| rollback).and_then(|at| before.message.get(at..));
+    let dropped_note = before.message.find("; ").filter(|_| rollback).and_then(|at| before.message.get(at..));
     let cause = before.message.strip_prefix(ROLLED_BACK).filter(|_| rollback).and_then(|rest| rest.split("; ").next());
     let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();
-    let message = format!("{message}{cause}{}", without.unwrap_or_default());
+    let message = format!("{message}{cause}{}", dropped_note.unwrap_or_default());
     let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..before };
     (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
 }

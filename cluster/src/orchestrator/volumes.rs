@@ -13,29 +13,29 @@ use crate::store::View;
 
 /// The service with corrected volume nodes, if the recorded ones are out of date. A removed node has no volumes.
 pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
-    let known = &service.volume_nodes;
+    let recorded = &service.volume_nodes;
     let default_volume_affinity = service.spec.task.data_mounts().next().is_some()
         && context.view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
     if default_volume_affinity != service.default_volume_affinity {
-        let volume_nodes = if service.has_volume_affinity() { known.clone() } else { BTreeMap::new() };
+        let volume_nodes = if service.has_volume_affinity() { recorded.clone() } else { BTreeMap::new() };
         return Some(Service { default_volume_affinity, volume_nodes, ..service.clone() });
     }
     if !service.spec.volume_affinity && !service.has_volume_affinity() {
         let volume_nodes = volume_nodes_for_rollback(service, slots);
-        return (volume_nodes != *known).then(|| Service { volume_nodes, ..service.clone() });
+        return (volume_nodes != *recorded).then(|| Service { volume_nodes, ..service.clone() });
     }
-    let is_there = |node: &str| context.view.nodes().contains_key(node);
+    let node_exists = |node: &str| context.view.nodes().contains_key(node);
     let found = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
-        let TaskSlot::Slot(number) = slot.place else { return None };
-        let is_known = known.get(&number).is_some_and(|node| is_there(node));
-        let last = tasks_that_wrote_volumes(slot).filter(|_| !is_known).find(|task| is_there(&task.node_id))?;
+        let TaskSlot::Slot(number) = slot.id else { return None };
+        let is_known = recorded.get(&number).is_some_and(|node| node_exists(node));
+        let last = tasks_that_wrote_volumes(slot).filter(|_| !is_known).find(|task| node_exists(&task.node_id))?;
         Some((number, last.node_id.to_string()))
     });
     // A machine that has joined again still has its volumes.
     let moved =
-        known.iter().filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
+        recorded.iter().filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
     let returned = slots.iter().filter_map(Slot::current_task).filter(|task| {
-        let is_elsewhere = known.get(&task.slot).is_some_and(|node| task.node_id != node.as_str());
+        let is_elsewhere = recorded.get(&task.slot).is_some_and(|node| task.node_id != node.as_str());
         is_elsewhere
             && task.is_desired_to_run()
             && task.is_on_its_node()
@@ -44,26 +44,32 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
     });
     let returned = returned.map(|task| (task.slot, task.node_id.to_string()));
     let found: Vec<_> = found.chain(returned).chain(moved).collect();
-    if found.is_empty() && known.values().all(|node| is_there(node)) {
+    if found.is_empty() && recorded.values().all(|node| node_exists(node)) {
         return None;
     }
-    let mut volume_nodes = known.clone();
-    volume_nodes.retain(|_, node| is_there(node));
+    let mut volume_nodes = recorded.clone();
+    volume_nodes.retain(|_, node| node_exists(node));
     volume_nodes.extend(found);
     Some(Service { volume_nodes, ..service.clone() })
 }
 
 /// The slots that have volumes, most recently used first, since the others hold stale data.
 pub(super) fn volume_slots_by_recency(service: &Service) -> impl Iterator<Item = u64> {
-    let known = &service.volume_nodes;
-    service.volume_order.iter().filter(move |slot| known.contains_key(*slot)).chain(known.keys()).copied().unique()
+    let recorded = &service.volume_nodes;
+    service
+        .volume_order
+        .iter()
+        .filter(move |slot| recorded.contains_key(*slot))
+        .chain(recorded.keys())
+        .copied()
+        .unique()
 }
 
 /// The service with the slots of `plan` ordered before the dropped ones, unless they already are.
 pub(super) fn sync_volume_order(service: &Service, plan: &Plan<'_>) -> Option<Service> {
     let mut volume_order: Vec<u64> = volume_slots_by_recency(service).collect();
     if !volume_order.is_empty() {
-        let used: BTreeSet<&TaskSlot> = plan.kept.iter().map(|slot| &slot.place).chain(&plan.create).collect();
+        let used: BTreeSet<&TaskSlot> = plan.retained.iter().map(|slot| &slot.id).chain(&plan.create).collect();
         volume_order.sort_by_key(|slot| !used.contains(&TaskSlot::Slot(*slot)));
     }
     if volume_order.is_sorted() {
@@ -108,13 +114,13 @@ fn volume_nodes_for_rollback(service: &Service, slots: &[Slot<'_>]) -> BTreeMap<
     if !service.previous_spec.as_ref().is_some_and(|previous| service.has_volume_affinity_with(previous)) {
         return BTreeMap::new();
     }
-    let mut known = service.volume_nodes.clone();
+    let mut recorded = service.volume_nodes.clone();
     for slot in slots.iter().filter(|_| service.phase() == Phase::Idle) {
-        if let (TaskSlot::Slot(number), Some(last)) = (&slot.place, tasks_that_wrote_volumes(slot).next())
-            && known.get(number).is_some_and(|node| last.node_id != node.as_str())
+        if let (TaskSlot::Slot(number), Some(last)) = (&slot.id, tasks_that_wrote_volumes(slot).next())
+            && recorded.get(number).is_some_and(|node| last.node_id != node.as_str())
         {
-            known.remove(number);
+            recorded.remove(number);
         }
     }
-    known
+    recorded
 }

@@ -44,9 +44,9 @@ impl FailureLog {
             slot.sort_by_key(|task| Reverse(task.made_at_version));
             let last_oom = slot.iter().position(|task| is_oom_kill(task));
             let limit = Kind::CrashLoop.threshold(view);
-            let kept =
+            let retained =
                 slot.drain(..).enumerate().filter(|(index, _)| (*index as u64) < limit || Some(*index) == last_oom);
-            *slot = kept.map(|(_, task)| task).collect();
+            *slot = retained.map(|(_, task)| task).collect();
         }
     }
 

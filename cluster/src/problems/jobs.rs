@@ -12,7 +12,7 @@ use crate::store::runs::list_job_runs;
 
 /// A cron job has failed when this many runs in a row were stopped, as when each hangs until the next replaces it.
 const STOPPED_RUNS_LIMIT: usize = 3;
-/// A cron job hangs when this many runs have begun since any had a result, and still run.
+/// A cron job is hung when this many runs have started since the last result, and are still running.
 const UNFINISHED_RUNS_LIMIT: usize = 4;
 /// How long the run that replaces a stopped one may take to appear.
 const NEXT_RUN_GRACE_NS: i64 = 10 * SECOND_NS;

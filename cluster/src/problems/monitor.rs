@@ -21,7 +21,7 @@ use crate::routes::RouteResolver;
 use crate::store::{Store, View};
 use crate::timing::Timing;
 
-/// The precision of a problem's start if nobody asks for the list.
+/// The precision of a problem's start time when no client requests the list.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How many services are probed at once.

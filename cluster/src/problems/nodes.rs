@@ -104,7 +104,7 @@ fn check_down_node(context: Context<'_>, node: &Node, found: &mut Evaluation) {
 
 fn check_agent(node: &Node, health: &NodeHealth, found: &mut Evaluation) {
     let describe =
-        |parts: &BTreeMap<String, String>| parts.iter().map(|(name, why)| format!("{name}: {why}")).join("; ");
+        |parts: &BTreeMap<String, String>| parts.iter().map(|(name, reason)| format!("{name}: {reason}")).join("; ");
     let name = node.hostname();
     if !health.stalled_loops.is_empty() {
         let remedy = format!("run `skep system dump` on {name} for a bug report, then restart its agent");

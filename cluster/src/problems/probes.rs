@@ -10,7 +10,7 @@ use skep_common::duration::SECOND_NS;
 use crate::env::Clock;
 use crate::logs::LogBroker;
 use crate::model::{RoutePort, Service, Task, TaskId};
-use crate::releases::probe::{Answer, probe_ports};
+use crate::releases::probe::{ProbeOutcome, probe_ports};
 use crate::store::View;
 
 /// How long a new task has to open its port.
@@ -23,7 +23,7 @@ pub(crate) struct Probe {
     pub(super) task: TaskId,
     pub(super) ports: Vec<RoutePort>,
     /// By port.
-    pub(super) answers: BTreeMap<u32, Answer>,
+    pub(super) results: BTreeMap<u32, ProbeOutcome>,
     pub(super) time: Instant,
 }
 
@@ -33,9 +33,9 @@ impl Probe {
         let task = oldest_task(view, service)?;
         let changed_ns = task.status.running_at_ns.max(service.meta.updated_at_ns);
         let is_new = clock.now_ns().abs_diff(changed_ns) < LISTEN_NS.unsigned_abs();
-        let answers = probe_ports(broker, clock, view, service).await;
+        let results = probe_ports(broker, clock, view, service).await;
         let probe =
-            Self { task: task.id.clone(), ports: service.route_ports().to_vec(), answers, time: clock.instant() };
+            Self { task: task.id.clone(), ports: service.route_ports().to_vec(), results, time: clock.instant() };
         (probe.has_passed() || !is_new).then_some(probe)
     }
 
@@ -44,7 +44,7 @@ impl Probe {
     }
 
     pub(super) fn has_passed(&self) -> bool {
-        self.answers.values().all(|answer| *answer == Answer::Accepted)
+        self.results.values().all(|result| *result == ProbeOutcome::Accepted)
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {

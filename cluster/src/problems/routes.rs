@@ -8,10 +8,10 @@ use super::services::State;
 use super::{Context, Evaluation, Kind, Object, list_names};
 use crate::api::RouteFailure;
 use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, proxy_node_filter};
-use crate::releases::probe::Answer;
+use crate::releases::probe::ProbeOutcome;
 use crate::routes::errors::{configuration_errors, count_backends};
 
-/// What is known about a route. Among its targets, the greatest decides.
+/// The state of a route: the greatest value among its targets.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Finding {
     Works,
@@ -173,8 +173,9 @@ fn judge_route(
     }
     let targets = route.target.iter().chain(authenticators);
     let finding = targets.map(|target| judge_target(context, target, found)).max().unwrap_or(Finding::Works);
-    let is_own = |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
-    let refusals = || refusals.iter().filter(|(_, failure)| is_own(&failure.service_id));
+    let is_route_service =
+        |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
+    let refusals = || refusals.iter().filter(|(_, failure)| is_route_service(&failure.service_id));
     match refusals().next() {
         Some((node, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
             let nodes = list_names(refusals().map(|(node, _)| node.hostname()));
@@ -200,12 +201,14 @@ fn judge_target(context: Context<'_>, target: &Target, found: &Evaluation) -> Fi
         Err(cause) => return Finding::Fails(cause, correction(service)),
     }
     let probe = context.reports.probes.get(id).filter(|probe| probe.is_current(view, service));
-    let remedy = match probe.and_then(|probe| probe.answers.get(&port)) {
+    let remedy = match probe.and_then(|probe| probe.results.get(&port)) {
         None => return Finding::NotProbedYet,
-        Some(Answer::Accepted) => return Finding::Works,
-        Some(Answer::Unknown(reason)) => return Finding::CannotProbe(reason.clone()),
-        Some(Answer::LoopbackOnly) => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
-        Some(Answer::Refused) => "check the route's port, or add a health check if the server starts slowly".to_owned(),
+        Some(ProbeOutcome::Accepted) => return Finding::Works,
+        Some(ProbeOutcome::Unknown(reason)) => return Finding::CannotProbe(reason.clone()),
+        Some(ProbeOutcome::LoopbackOnly) => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
+        Some(ProbeOutcome::Refused) => {
+            "check the route's port, or add a health check if the server starts slowly".to_owned()
+        }
     };
     Finding::Fails(format!("connection refused on port {port} by every task of {}", service.name()), remedy)
 }

@@ -69,7 +69,7 @@ mod tests {
     use crate::raft::types::{Transaction, TypeConfig};
 
     #[test]
-    fn transactions_do_not_grow_and_both_forms_are_read() {
+    fn raft_codec_packs_transactions_compactly_and_also_reads_json() {
         let id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
         let transaction = Transaction((0..=255).cycle().take(100_000).collect::<Vec<u8>>().into());
         let payloads = [EntryPayload::Blank, EntryPayload::Normal(transaction)];

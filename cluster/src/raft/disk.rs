@@ -77,17 +77,17 @@ pub(super) fn load_log_file(
     path: &Path,
     key: &DiskKey,
 ) -> Result<Option<LogContents>, RaftError> {
-    let least = read_synced_length(files, path);
+    let synced_length = read_synced_length(files, path);
     let bytes = match files.read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return if least == 0 { Ok(None) } else { Err(RaftError::Missing { path: path.to_owned() }) };
+            return if synced_length == 0 { Ok(None) } else { Err(RaftError::Missing { path: path.to_owned() }) };
         }
         bytes => bytes.map_err(file_error("read", path))?,
     };
     let content = parse_log_contents(&bytes, key);
-    let ends_in_room = content.end == TailState::Clean && bytes.len() >= content.length + MIN_ZERO_TAIL;
-    let is_cut = (bytes.len() as u64) < least && !ends_in_room;
-    if is_cut || content.end == TailState::Damaged {
+    let ends_in_zeros = content.end == TailState::Clean && bytes.len() >= content.length + MIN_ZERO_TAIL;
+    let is_truncated = (bytes.len() as u64) < synced_length && !ends_in_zeros;
+    if is_truncated || content.end == TailState::Damaged {
         return Err(RaftError::Corrupt { path: path.to_owned(), offset: content.length as u64 });
     }
     Ok(Some(content))
@@ -126,13 +126,13 @@ pub(super) struct LogFile {
     /// Length of the file, including the zeros.
     filled: u64,
     /// The file length last stored in the sidecar file.
-    noted: u64,
+    recorded_length: u64,
     /// Number of the next record.
     number: u64,
     /// Records appended since compaction began.
     missed: Option<Vec<Record>>,
     /// Size of the largest entry that did not fit and still does not.
-    lacking: Option<u64>,
+    needed_bytes: Option<u64>,
     /// Non-zero data may follow the records, in memory or on disk.
     soiled: bool,
     /// The rename is not durable yet: a power failure could restore the previous file.
@@ -155,7 +155,7 @@ impl LogFile {
         let LogContents { memory, length, number, last, end } = match load_log_file(files.as_ref(), path, &key)? {
             Some(content) => content,
             None => {
-                // As a whole, so that a shorter file is never ours.
+                // Write the header atomically, so that a shorter file is never a valid log.
                 files.replace(path, HEADER)?;
                 parse_log_contents(HEADER, &key)
             }
@@ -170,12 +170,12 @@ impl LogFile {
             let cut = remove_synced_length(files.as_ref(), path).and_then(|()| file.set_length(length));
             cut.and_then(|()| file.sync()).map_err(file_error("truncate", path))?;
         }
-        // Where a sync has failed, the system may have it in memory only, and would never write it.
+        // Rewrite the last record: after a failed sync, the kernel may hold it only in memory and never write it.
         match file.write(&last, length - last.len() as u64).and_then(|()| file.sync()) {
             Err(error) if !is_disk_full(&error) => return Err(file_error("write", path)(error)),
             _ => {}
         }
-        // Of a copy that was being made when the agent was killed.
+        // Remove the file left by a compaction during which the agent was killed.
         let _ = files.remove(&compaction_temp_path(path));
         // A failed sync may have left data on disk that reads do not show, because they return the zeros meant to
         // replace it.
@@ -202,10 +202,10 @@ impl LogFile {
             file,
             length,
             filled: length,
-            noted: 0,
+            recorded_length: 0,
             number: 0,
             missed: None,
-            lacking: None,
+            needed_bytes: None,
             soiled: false,
             unnamed: false,
             closed: false,
@@ -256,8 +256,8 @@ impl LogFile {
         if let Some(missed) = &mut self.missed {
             missed.push(record.clone());
         }
-        if self.noted < self.filled {
-            self.noted = self.filled;
+        if self.recorded_length < self.filled {
+            self.recorded_length = self.filled;
             // On failure, the previously stored length is still a valid minimum.
             let _ = self.files.replace(&synced_length_path(&self.path), self.filled.to_string().as_bytes());
         }
@@ -300,7 +300,7 @@ impl LogFile {
             parts.try_for_each(|at| self.file.write(zeros(&at), at))
         });
         if erased.is_err() {
-            self.noted = 0;
+            self.recorded_length = 0;
             remove_synced_length(self.files.as_ref(), &self.path)?;
             self.file.set_length(self.length)?;
             self.filled = self.length;
@@ -313,18 +313,18 @@ impl LogFile {
     /// # Errors
     /// If the disk is full.
     pub(super) fn reserve_space(&mut self, bytes: u64) -> Result<(), io::Error> {
-        let made = self.preallocate_for_entry(bytes);
-        if made.as_ref().is_err_and(is_disk_full) {
-            self.lacking = self.lacking.max(Some(bytes));
-        } else if self.lacking.is_some_and(|lacking| self.preallocate_for_entry(lacking).is_ok()) {
-            self.lacking = None;
+        let result = self.preallocate_for_entry(bytes);
+        if result.as_ref().is_err_and(is_disk_full) {
+            self.needed_bytes = self.needed_bytes.max(Some(bytes));
+        } else if self.needed_bytes.is_some_and(|needed| self.preallocate_for_entry(needed).is_ok()) {
+            self.needed_bytes = None;
         }
-        made
+        result
     }
 
     /// Whether an earlier space reservation is still unsatisfied.
     pub(super) fn is_out_of_space(&self) -> bool {
-        self.lacking.is_some()
+        self.needed_bytes.is_some()
     }
 
     /// Whether an entry of this many bytes fits and nothing is waiting for space.
@@ -391,7 +391,7 @@ impl LogFile {
         let missed = self.missed.take().unwrap_or_default();
         let mut copy = copy?;
         let completed = self.check_open().and_then(|()| missed.iter().try_for_each(|record| copy.write_record(record)));
-        self.noted = 0;
+        self.recorded_length = 0;
         let synced = completed.and_then(|()| copy.file.sync());
         let synced = synced.and_then(|()| remove_synced_length(self.files.as_ref(), &self.path));
         if let Err(error) = synced.and_then(|()| self.files.rename(&copy.path, &self.path)) {

@@ -22,9 +22,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct DiskSpace {
     files: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
-    lacking: Arc<Mutex<BTreeSet<(PathBuf, SpaceNeed)>>>,
+    out_of_space: Arc<Mutex<BTreeSet<(PathBuf, SpaceNeed)>>>,
     /// When Raft started waiting for each file.
-    begun: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
+    write_starts: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     closing: CancellationToken,
     /// The error, if waits were cancelled because of a failure.
     failure: Arc<OnceLock<String>>,
@@ -44,8 +44,8 @@ impl DiskSpace {
         Self {
             files,
             clock,
-            lacking: Arc::default(),
-            begun: Arc::default(),
+            out_of_space: Arc::default(),
+            write_starts: Arc::default(),
             closing: CancellationToken::new(),
             failure: Arc::default(),
         }
@@ -65,9 +65,9 @@ impl DiskSpace {
         path: &Path,
         work: impl FnMut() -> W,
     ) -> Result<T, io::Error> {
-        self.begun.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
+        self.write_starts.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), self.clock.instant());
         let done = self.write_in_background(path, work).await;
-        self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
+        self.write_starts.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
         done
     }
 
@@ -105,24 +105,25 @@ impl DiskSpace {
     }
 
     fn set_space_available(&self, path: &Path, need: SpaceNeed, found: bool) {
-        let mut lacking = self.lacking.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut out_of_space = self.out_of_space.lock().unwrap_or_else(PoisonError::into_inner);
         if found {
-            lacking.remove(&(path.to_owned(), need));
-        } else if lacking.insert((path.to_owned(), need)) {
+            out_of_space.remove(&(path.to_owned(), need));
+        } else if out_of_space.insert((path.to_owned(), need)) {
             tracing::error!(path = %path.display(), "no space left on device");
         }
     }
 
     /// The error message, if a file lacks space.
     pub(super) fn disk_full_error(&self) -> Option<String> {
-        let lacking = self.lacking.lock().unwrap_or_else(PoisonError::into_inner);
-        lacking.first().map(|(path, _)| disk_full_message(path))
+        let out_of_space = self.out_of_space.lock().unwrap_or_else(PoisonError::into_inner);
+        out_of_space.first().map(|(path, _)| disk_full_message(path))
     }
 
     /// The error message, if a write has been pending for longer than `limit`.
     pub(super) fn stalled_write_error(&self, limit: Duration) -> Option<String> {
-        let (now, begun) = (self.clock.instant(), self.begun.lock().unwrap_or_else(PoisonError::into_inner));
-        let (path, _) = begun.iter().find(|(_, since)| now.saturating_duration_since(**since) >= limit)?;
+        let (now, write_starts) =
+            (self.clock.instant(), self.write_starts.lock().unwrap_or_else(PoisonError::into_inner));
+        let (path, _) = write_starts.iter().find(|(_, since)| now.saturating_duration_since(**since) >= limit)?;
         self.disk_full_error().or_else(|| Some(format!("the disk of {} does not answer", path.display())))
     }
 
@@ -167,46 +168,50 @@ mod tests {
     use crate::raft::files::SystemFiles;
 
     #[tokio::test]
-    async fn a_write_that_hangs_is_told_of_until_it_ends() {
+    async fn stalled_raft_write_is_reported_until_it_finishes() {
         let (clock, limit) = (ManualClock::starting_at(0), Duration::from_secs(5));
-        let room = DiskSpace::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
+        let disk_space = DiskSpace::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
         let write = || {
-            assert_eq!(room.stalled_write_error(limit), None);
+            assert_eq!(disk_space.stalled_write_error(limit), None);
             clock.advance(limit);
-            std::future::ready(Ok(room.stalled_write_error(limit)))
+            std::future::ready(Ok(disk_space.stalled_write_error(limit)))
         };
-        assert_eq!(room.write_in_background(Path::new("/snapshot"), write).await.unwrap(), None, "nobody waits for it");
-        let told = room.retry_write_while_disk_full(Path::new("/log"), write).await.unwrap();
-        assert_eq!(told.as_deref(), Some("the disk of /log does not answer"));
-        assert_eq!(room.stalled_write_error(limit), None);
+        assert_eq!(
+            disk_space.write_in_background(Path::new("/snapshot"), write).await.unwrap(),
+            None,
+            "nobody waits for it"
+        );
+        let error = disk_space.retry_write_while_disk_full(Path::new("/log"), write).await.unwrap();
+        assert_eq!(error.as_deref(), Some("the disk of /log does not answer"));
+        assert_eq!(disk_space.stalled_write_error(limit), None);
     }
 
     #[tokio::test]
-    async fn what_has_no_room_waits_and_is_told() {
+    async fn raft_write_on_full_disk_is_retried_and_reported() {
         let clock = ManualClock::starting_at(0);
-        let room = DiskSpace::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
+        let disk_space = DiskSpace::new(Arc::new(SystemFiles::default()), Arc::new(clock.clone()));
         let tried = Arc::new(AtomicU32::new(0));
         let path = Path::new("/state/log");
         let writing = tokio::spawn({
-            let (room, tried) = (room.clone(), tried.clone());
+            let (disk_space, tried) = (disk_space.clone(), tried.clone());
             async move {
                 let write = async || match tried.fetch_add(1, Ordering::SeqCst) {
                     0 | 1 => Err(io::Error::from(io::ErrorKind::StorageFull)),
                     _ => Ok(7),
                 };
-                room.retry_write_while_disk_full(path, write).await
+                disk_space.retry_write_while_disk_full(path, write).await
             }
         });
         while !writing.is_finished() {
-            if tried.load(Ordering::SeqCst) == 1 && room.disk_full_error().is_some() {
-                assert_eq!(room.disk_full_error().unwrap(), "no space left on device at /state/log");
+            if tried.load(Ordering::SeqCst) == 1 && disk_space.disk_full_error().is_some() {
+                assert_eq!(disk_space.disk_full_error().unwrap(), "no space left on device at /state/log");
             }
             clock.advance(RETRY_INTERVAL);
             tokio::task::yield_now().await;
         }
         assert_eq!(writing.await.unwrap().unwrap(), 7);
-        assert_eq!(room.disk_full_error(), None);
-        let other = room
+        assert_eq!(disk_space.disk_full_error(), None);
+        let other = disk_space
             .retry_write_while_disk_full(path, async || Err::<(), _>(io::Error::from(io::ErrorKind::PermissionDenied)))
             .await;
         assert_eq!(other.unwrap_err().kind(), io::ErrorKind::PermissionDenied);

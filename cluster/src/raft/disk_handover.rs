@@ -12,10 +12,10 @@ impl RaftNode {
     ///
     /// `has_handed_over` outlives the term, so that the leadership does not go round in circles if all disks fill at once.
     pub(super) async fn hand_over_when_disk_is_full(&self, has_handed_over: &mut bool) {
-        let sleep = |ms| self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(ms));
+        let sleep = |ms| self.settings.env.clock.sleep(self.settings.timing.scaled_millis(ms));
         loop {
             sleep(CHECK_INTERVAL_MS).await;
-            let is_full = self.room.disk_full_error().is_some();
+            let is_full = self.disk_space.disk_full_error().is_some();
             *has_handed_over &= is_full;
             if !is_full || *has_handed_over || !self.is_leader() {
                 continue;

@@ -9,15 +9,15 @@ use crate::env::{AgentEnv, Chance, SeededRng};
 use crate::raft::types::Transaction;
 use crate::sim::managers::{Disk as SimulatedDisk, Ill};
 
-/// What a machine writes, and what it has to find again.
+/// A simulated host's log, and the entries that it must recover.
 struct Machine {
-    chance: Arc<SeededRng>,
+    rng: Arc<SeededRng>,
     disk: SimulatedDisk,
     power: CancellationToken,
     log: LogFile,
     /// Indexes and terms of the entries that are acknowledged.
-    kept: Vec<(u64, u64)>,
-    /// Those that were not. One of them may be there nevertheless.
+    acknowledged: Vec<(u64, u64)>,
+    /// The entries that were not acknowledged. One of them may be on disk anyway.
     refused: Vec<(u64, u64)>,
     term: u64,
 }
@@ -33,22 +33,22 @@ fn open(disk: &SimulatedDisk, power: &CancellationToken) -> Result<(LogFile, InM
 
 impl Machine {
     fn new(seed: u64) -> Self {
-        let chance = Arc::new(SeededRng::new(seed));
-        let disk = SimulatedDisk::new(chance.clone(), AgentEnv::system().clock);
+        let rng = Arc::new(SeededRng::new(seed));
+        let disk = SimulatedDisk::new(rng.clone(), AgentEnv::system().clock);
         let power = CancellationToken::new();
         let log = open(&disk, &power).unwrap().0;
-        Self { chance, disk, power, log, kept: Vec::new(), refused: Vec::new(), term: 0 }
+        Self { rng, disk, power, log, acknowledged: Vec::new(), refused: Vec::new(), term: 0 }
     }
 
     fn append(&mut self) {
         self.term += 1;
-        let index = self.kept.len() as u64;
-        let bytes = usize::try_from(self.chance.number() % 3_000).unwrap();
+        let index = self.acknowledged.len() as u64;
+        let bytes = usize::try_from(self.rng.number() % 3_000).unwrap();
         let payload = EntryPayload::Normal(Transaction(vec![7; bytes].into()));
         let entry = Entry { log_id: LogId::new(CommittedLeaderId::new(self.term, 7), index), payload };
         match self.log.append(&Record::Append(vec![entry])) {
             Ok(()) => {
-                self.kept.push((index, self.term));
+                self.acknowledged.push((index, self.term));
                 self.refused.clear();
             }
             Err(_) => self.refused.push((index, self.term)),
@@ -58,7 +58,7 @@ impl Machine {
 
     fn copy(&mut self) {
         if self.log.begin_compaction().is_ok() {
-            let entries = self.kept.iter().map(|(index, term)| Entry {
+            let entries = self.acknowledged.iter().map(|(index, term)| Entry {
                 log_id: LogId::new(CommittedLeaderId::new(*term, 7), *index),
                 payload: EntryPayload::Blank,
             });
@@ -69,39 +69,39 @@ impl Machine {
         }
     }
 
-    /// The log is read again, after the agent was killed or the power was cut.
+    /// Reopens the log after the agent was killed or the power was cut.
     fn begin_again(&mut self, seed: u64) {
         self.disk.heal();
         self.power = CancellationToken::new();
         let (log, memory) = open(&self.disk, &self.power).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let found: Vec<_> = memory.entries().map(|entry| (entry.log_id.index, entry.log_id.leader_id.term)).collect();
-        let (kept, more) = found.split_at(self.kept.len().min(found.len()));
-        assert_eq!(kept, self.kept, "seed {seed}: acknowledged");
+        let (recovered, extra) = found.split_at(self.acknowledged.len().min(found.len()));
+        assert_eq!(recovered, self.acknowledged, "seed {seed}: acknowledged");
         assert!(
-            more.len() <= 1 && more.iter().all(|one| self.refused.contains(one)),
-            "seed {seed}: {more:?} was erased"
+            extra.len() <= 1 && extra.iter().all(|one| self.refused.contains(one)),
+            "seed {seed}: {extra:?} was erased"
         );
-        (self.log, self.kept) = (log, found);
+        (self.log, self.acknowledged) = (log, found);
         self.refused.clear();
     }
 }
 
 #[test]
-fn what_was_acknowledged_outlives_failing_and_full_disks_and_power_cuts() {
+fn acknowledged_raft_entries_survive_io_errors_full_disk_and_power_loss() {
     for seed in 0..60 {
-        let mut machine = Machine::new(seed);
+        let mut host = Machine::new(seed);
         for _ in 0..60 {
-            match machine.chance.number() % 24 {
-                0 => machine.begin_again(seed),
+            match host.rng.number() % 24 {
+                0 => host.begin_again(seed),
                 1 => {
-                    machine.disk.lose_power(&machine.power);
-                    machine.begin_again(seed);
+                    host.disk.lose_power(&host.power);
+                    host.begin_again(seed);
                 }
-                2 => machine.disk.lose_power_in(machine.chance.number() % 8),
-                3..6 => machine.disk.set_ill(ILLS[usize::try_from(machine.chance.number() % 4).unwrap()]),
-                6 => machine.copy(),
-                _ if machine.power.is_cancelled() => machine.begin_again(seed),
-                _ => machine.append(),
+                2 => host.disk.lose_power_in(host.rng.number() % 8),
+                3..6 => host.disk.set_ill(ILLS[usize::try_from(host.rng.number() % 4).unwrap()]),
+                6 => host.copy(),
+                _ if host.power.is_cancelled() => host.begin_again(seed),
+                _ => host.append(),
             }
         }
     }

@@ -33,7 +33,7 @@ pub(super) enum PreVoteSignal {
     Leads,
 }
 
-/// When this member last heard of a leader, or gave a candidate its vote.
+/// When this member last had contact with a leader, or voted for a candidate.
 #[derive(Debug, Clone)]
 pub(super) struct LeaderContact {
     at: Arc<Mutex<Instant>>,
@@ -84,7 +84,7 @@ pub(super) struct Elections {
     /// A leadership transfer is in progress, so this member stays silent.
     pub handing_over: watch::Receiver<bool>,
     pub timing: Timing,
-    pub surroundings: AgentEnv,
+    pub env: AgentEnv,
 }
 
 impl Elections {
@@ -103,8 +103,8 @@ impl Elections {
 
     /// Notes that the member on this node has sent a [`PreVote`].
     pub(super) fn record_pre_vote_from(&self, node_id: &str) {
-        let known = self.raft.metrics().borrow().membership_config.clone();
-        for (id, _) in known.membership().nodes().filter(|(_, node)| node.node_id == node_id) {
+        let config = self.raft.metrics().borrow().membership_config.clone();
+        for (id, _) in config.membership().nodes().filter(|(_, node)| node.node_id == node_id) {
             self.contact.record_pre_vote_signal(PreVoteSignal::Asks, *id);
         }
     }
@@ -112,29 +112,29 @@ impl Elections {
     /// Whether exactly this member responds at the address in `node`. The probe has no side effects.
     pub(super) async fn is_member_reachable_at(&self, member: RaftId, node: &Node) -> bool {
         let connection = self.network.clone().new_client(member, node).await;
-        let answer =
+        let response =
             connection.request_pre_vote(PreVote { last_log_id: None }, self.timing.follower_response_timeout()).await;
-        !matches!(answer, PreVoteResponse::Gone | PreVoteResponse::Silent)
+        !matches!(response, PreVoteResponse::Gone | PreVoteResponse::Silent)
     }
 
-    /// Whether another member says that it leads.
+    /// Whether another member reports being the leader.
     pub(super) async fn other_member_is_leader(&self) -> bool {
         let now = self.raft.metrics().borrow().clone();
-        let mut asked = Vec::new();
+        let mut requests = Vec::new();
         for (id, node) in now.membership_config.membership().nodes().filter(|(id, _)| **id != now.id) {
             let mut network = self.network.clone();
-            asked.push(async move {
+            requests.push(async move {
                 let connection = network.new_client(*id, node).await;
                 connection.request_pre_vote(PreVote { last_log_id: None }, self.timing.heartbeat_interval()).await
             });
         }
-        join_all(asked).await.contains(&PreVoteResponse::Leads)
+        join_all(requests).await.contains(&PreVoteResponse::Leads)
     }
 
     /// Drives heartbeats and elections until openraft stops.
     pub(super) async fn run_election_timer(self) {
         while let Ok(pause) = self.heartbeat_or_start_election().await {
-            self.surroundings.clock.sleep(pause).await;
+            self.env.clock.sleep(pause).await;
         }
     }
 
@@ -158,7 +158,7 @@ impl Elections {
         }
         let (silence, lease) = (self.contact.time_since_contact(), self.timing.leader_lease_duration());
         if silence <= lease {
-            // Not all at the same moment.
+            // Add jitter, so that the members do not all act at the same moment.
             return Ok(lease.saturating_sub(silence) + self.random_jitter());
         }
         if self.should_start_election(&now, others).await {
@@ -172,9 +172,9 @@ impl Elections {
     /// Whether the leader is gone or silent for long enough, and a majority would vote for this member.
     async fn should_start_election(&self, now: &RaftMetrics<RaftId, Node>, others: BTreeSet<RaftId>) -> bool {
         let membership = now.membership_config.membership();
-        let question = PreVote { last_log_id: self.log.last_log_id() };
-        let asked = others.into_iter().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
-        let answers = join_all(asked.map(|(id, node)| {
+        let request = PreVote { last_log_id: self.log.last_log_id() };
+        let peers = others.into_iter().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
+        let responses = join_all(peers.map(|(id, node)| {
             let mut network = self.network.clone();
             async move {
                 (
@@ -182,33 +182,35 @@ impl Elections {
                     network
                         .new_client(id, &node)
                         .await
-                        .request_pre_vote(question, self.timing.heartbeat_interval())
+                        .request_pre_vote(request, self.timing.heartbeat_interval())
                         .await,
                 )
             }
         }));
-        let answers = answers.await;
+        let responses = responses.await;
         if self.contact.time_since_contact() <= self.timing.leader_lease_duration() {
-            // Meanwhile another leads, or has this member's vote.
+            // Meanwhile another member became leader, or received this member's vote.
             return false;
         }
-        let is =
-            |wanted: PreVoteResponse| answers.iter().filter(move |(_, answer)| *answer == wanted).map(|(id, _)| *id);
-        if let Some(leader) = is(PreVoteResponse::Leads).next() {
+        let members_with = |expected: PreVoteResponse| {
+            responses.iter().filter(move |(_, response)| *response == expected).map(|(id, _)| *id)
+        };
+        if let Some(leader) = members_with(PreVoteResponse::Leads).next() {
             self.contact.record_pre_vote_signal(PreVoteSignal::Leads, leader);
             // The leader is only slow: this host is busy, or the route to it is broken.
             return false;
         }
         // With no leader at all, an election has failed, so there is no reason to wait.
-        let gone = now.current_leader.is_none_or(|leader| is(PreVoteResponse::Gone).any(|id| id == leader));
-        let silence = self.surroundings.chance.within(1.0..1.3);
-        let patient =
-            !gone && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(silence);
-        !patient && is_majority(membership, &is(PreVoteResponse::Yes).chain([now.id]).collect())
+        let is_leader_gone =
+            now.current_leader.is_none_or(|leader| members_with(PreVoteResponse::Gone).any(|id| id == leader));
+        let silence = self.env.chance.within(1.0..1.3);
+        let patient = !is_leader_gone
+            && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(silence);
+        !patient && is_majority(membership, &members_with(PreVoteResponse::Yes).chain([now.id]).collect())
     }
 
     fn random_jitter(&self) -> Duration {
-        self.timing.heartbeat_interval().mul_f64(self.surroundings.chance.within(0.05..0.4))
+        self.timing.heartbeat_interval().mul_f64(self.env.chance.within(0.05..0.4))
     }
 }
 
@@ -222,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_of_both_configurations_is_needed() {
+    fn joint_consensus_needs_majority_of_both_configurations() {
         let nodes = |ids: &[u64]| ids.iter().map(|id| (*id, Node::default())).collect::<BTreeMap<_, _>>();
         let old = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes(&[1, 2, 3]));
         assert!(is_majority(&old, &BTreeSet::from([1, 3])));

@@ -105,17 +105,17 @@ impl DiskKey {
         self.read_key_ring().keys[0]
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(context), &mut plain)
             .map_err(|_| EncryptionError::Key)?;
-        let mut sealed = nonce.to_vec();
-        sealed.append(&mut plain);
-        Ok(sealed)
+        let mut ciphertext = nonce.to_vec();
+        ciphertext.append(&mut plain);
+        Ok(ciphertext)
     }
 
     /// Decrypts the output of [`DiskKey::encrypt`].
     ///
     /// # Errors
     /// If it was not encrypted with these keys and this `context`, or has been modified.
-    pub(crate) fn decrypt(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, EncryptionError> {
-        let (nonce, body) = sealed.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
+    pub(crate) fn decrypt(&self, context: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        let (nonce, body) = ciphertext.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
         self.read_key_ring()
             .keys
             .iter()
@@ -135,19 +135,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_and_place_open() {
+    fn raft_record_decrypts_only_with_same_key_and_context() {
         let key = DiskKey::new(&DiskKey::generate()).unwrap();
-        let sealed = key.encrypt(b"1", b"text".to_vec()).unwrap();
-        assert_eq!(key.decrypt(b"1", &sealed).unwrap(), b"text");
-        assert!(key.decrypt(b"2", &sealed).is_err());
-        assert!(DiskKey::new(&DiskKey::generate()).unwrap().decrypt(b"1", &sealed).is_err());
-        assert!(!sealed.windows(4).any(|w| w == b"text"));
-        assert!(key.decrypt(b"1", &sealed[..5]).is_err());
+        let ciphertext = key.encrypt(b"1", b"text".to_vec()).unwrap();
+        assert_eq!(key.decrypt(b"1", &ciphertext).unwrap(), b"text");
+        assert!(key.decrypt(b"2", &ciphertext).is_err());
+        assert!(DiskKey::new(&DiskKey::generate()).unwrap().decrypt(b"1", &ciphertext).is_err());
+        assert!(!ciphertext.windows(4).any(|w| w == b"text"));
+        assert!(key.decrypt(b"1", &ciphertext[..5]).is_err());
         assert!(DiskKey::new(b"short").is_err());
     }
 
     #[test]
-    fn a_new_key_seals_and_the_older_one_opens_until_it_is_dropped() {
+    fn new_disk_key_encrypts_and_old_key_decrypts_until_dropped() {
         let key = DiskKey::new(&[1; 32]).unwrap();
         let old = key.encrypt(b"1", b"old".to_vec()).unwrap();
         key.replace_keys(&[[2; 32], [1; 32]].concat()).unwrap();

@@ -27,7 +27,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// Creates a directory and its parents.
     ///
     /// # Errors
-    /// If it cannot be made.
+    /// If the directory cannot be created.
     fn make_directory(&self, path: &Path) -> io::Result<()>;
 
     /// Lists a directory.
@@ -36,7 +36,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// If it cannot be read.
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Makes durable what was renamed, linked or removed in a directory.
+    /// Makes the renames, links and removals in a directory durable.
     ///
     /// # Errors
     /// If it cannot be synced.
@@ -52,14 +52,14 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
     /// when this returns.
     ///
     /// # Errors
-    /// If it cannot be made, written, synced or renamed. The old one is then still there.
+    /// If the file cannot be created, written, synced or renamed. The old file then remains.
     fn replace(&self, path: &Path, content: &[u8]) -> Result<(), FileError>;
 
-    /// Opens a file for writing. With `anew`, creates or truncates it.
+    /// Opens a file for writing. With `recreate`, creates or truncates it.
     ///
     /// # Errors
-    /// If it cannot be made or opened.
-    fn open(&self, path: &Path, anew: bool) -> io::Result<Box<dyn OpenFile>>;
+    /// If the file cannot be created or opened.
+    fn open(&self, path: &Path, recreate: bool) -> io::Result<Box<dyn OpenFile>>;
 
     /// Renames a file, replacing any file at `to`.
     ///
@@ -91,7 +91,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
     /// Truncates the file or extends it with zeros.
     ///
     /// # Errors
-    /// If it cannot be done.
+    /// If the file cannot be resized.
     fn set_length(&self, length: u64) -> io::Result<()>;
 
     /// Writes as much as fits; returns the number of bytes written.
@@ -156,9 +156,9 @@ impl FileSystem for SystemFiles {
         files::replace(path, content, 0o600, Durability::Durable)
     }
 
-    fn open(&self, path: &Path, anew: bool) -> io::Result<Box<dyn OpenFile>> {
+    fn open(&self, path: &Path, recreate: bool) -> io::Result<Box<dyn OpenFile>> {
         let mut options = OpenOptions::new();
-        let options = options.read(true).write(true).create(anew).truncate(anew).mode(0o600);
+        let options = options.read(true).write(true).create(recreate).truncate(recreate).mode(0o600);
         Ok(Box::new(options.open(path)?))
     }
 

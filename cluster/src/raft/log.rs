@@ -47,14 +47,14 @@ pub(super) struct Log {
     memory: Arc<RwLock<InMemoryLog>>,
     disk: Arc<Mutex<LogFile>>,
     copying: Arc<Mutex<()>>,
-    room: DiskSpace,
+    disk_space: DiskSpace,
     agreed: AgreedSchemaVersion,
     /// The last entry covered by the on-disk snapshot, if any.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
     tip: watch::Sender<LogProgress>,
     /// The ID of the member that owns the log.
     member: Option<RaftId>,
-    ahead: Arc<Mutex<Option<PendingWrite>>>,
+    pending_write: Arc<Mutex<Option<PendingWrite>>>,
 }
 
 /// The log's progress since it was opened.
@@ -100,21 +100,21 @@ impl Log {
     pub(super) fn open(
         path: &Path,
         key: Arc<DiskKey>,
-        room: DiskSpace,
+        disk_space: DiskSpace,
         agreed: AgreedSchemaVersion,
     ) -> Result<Self, RaftError> {
-        let (disk, memory) = LogFile::open(room.files(), path, key, agreed.clone())?;
+        let (disk, memory) = LogFile::open(disk_space.files(), path, key, agreed.clone())?;
         Ok(Self {
             path: path.into(),
             memory: Arc::new(RwLock::new(memory)),
             disk: Arc::new(Mutex::new(disk)),
             copying: Arc::default(),
-            room,
+            disk_space,
             agreed,
             snapshot: None,
             tip: watch::Sender::default(),
             member: None,
-            ahead: Arc::default(),
+            pending_write: Arc::default(),
         })
     }
 
@@ -139,10 +139,10 @@ impl Log {
         memory.vote.is_none() && memory.purged.is_none() && memory.entries.is_empty()
     }
 
-    /// If `own` was the leader, demotes it to a candidate that has voted for itself. Call before Raft starts.
-    pub(super) fn clear_own_leadership(&self, own: RaftId) {
+    /// If `member_id` was the leader, demotes it to a candidate that has voted for itself. Call before Raft starts.
+    pub(super) fn clear_own_leadership(&self, member_id: RaftId) {
         let mut memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(vote) = memory.vote.as_mut().filter(|vote| vote.leader_id.node_id == own) {
+        if let Some(vote) = memory.vote.as_mut().filter(|vote| vote.leader_id.node_id == member_id) {
             vote.committed = false;
         }
     }
@@ -181,7 +181,7 @@ impl Log {
     /// Rewrites the whole file, encrypted with the newest key. Blocking.
     ///
     /// # Errors
-    /// If it cannot be written. The older one is then still there.
+    /// If the new file cannot be written. The old file then remains.
     pub(super) fn reencrypt(&self) -> Result<(), RaftError> {
         self.compact()
     }
@@ -201,14 +201,14 @@ impl Log {
         let record = Arc::new(Record::Append(entries));
         let written = self.start_write(&record);
         self.publish_record(&record);
-        *self.ahead.lock().unwrap_or_else(PoisonError::into_inner) = Some(PendingWrite { record, written });
+        *self.pending_write.lock().unwrap_or_else(PoisonError::into_inner) = Some(PendingWrite { record, written });
         Ok(())
     }
 
     /// Waits until everything visible to readers is on disk. A failure is permanent.
     async fn finish_pending_write(&self) -> Result<(), std::io::Error> {
-        let ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(PendingWrite { record, written }) = ahead {
+        let pending = self.pending_write.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(PendingWrite { record, written }) = pending {
             self.complete_write(&record, written).await?;
             self.tip.send_modify(|tip| tip.unsynced = None);
         }
@@ -234,12 +234,12 @@ impl Log {
             let mut disk = log.lock_log_file();
             disk.append(&record)?;
             log.publish_record(&record);
-            // What follows finds room, or it is known early that there is none.
+            // Preallocate space for the next records, which also detects a full disk early.
             let _ = disk.reserve_space(0);
-            log.room.record_free_space(&log.path, !disk.is_out_of_space());
+            log.disk_space.record_free_space(&log.path, !disk.is_out_of_space());
             Ok(())
         };
-        spawn_with_result_channel(put, |work| self.room.files().begin_in_turn(work))
+        spawn_with_result_channel(put, |work| self.disk_space.files().begin_in_turn(work))
     }
 
     /// Waits for the `first` attempt, then retries while the disk is full.
@@ -249,7 +249,7 @@ impl Log {
             let attempt = first.take().unwrap_or_else(|| self.start_write(record));
             async { attempt.await.map_err(std::io::Error::other)? }
         };
-        self.room.retry_write_while_disk_full(&self.path, attempt).await
+        self.disk_space.retry_write_while_disk_full(&self.path, attempt).await
     }
 
     /// Makes a record visible to readers. Repeating the call has no further effect.
@@ -268,13 +268,13 @@ impl Log {
     /// If the disk is full.
     pub(super) async fn reserve_space(&self, bytes: usize) -> Result<(), std::io::Error> {
         let log = self.clone();
-        let make = move || {
+        let reserve = move || {
             let mut disk = log.lock_log_file();
-            let made = disk.reserve_space(bytes as u64);
-            log.room.record_free_space(&log.path, !disk.is_out_of_space());
-            made
+            let result = disk.reserve_space(bytes as u64);
+            log.disk_space.record_free_space(&log.path, !disk.is_out_of_space());
+            result
         };
-        files::run_on_log_thread(self.room.files().as_ref(), make).await?
+        files::run_on_log_thread(self.disk_space.files().as_ref(), reserve).await?
     }
 
     /// Rewrites the file without removed entries, concurrently with other writers. Blocking.
@@ -289,7 +289,7 @@ impl Log {
             )
         };
         let copy = LogFile::create(
-            self.room.files(),
+            self.disk_space.files(),
             &disk::compaction_temp_path(&self.path),
             key,
             self.agreed.clone(),
@@ -298,7 +298,7 @@ impl Log {
         self.lock_log_file().finish_compaction(copy)
     }
 
-    /// Bytes of the entries that are kept.
+    /// The total size of the stored entries, in bytes.
     pub(super) fn total_entry_bytes(&self) -> usize {
         self.memory.read().unwrap_or_else(PoisonError::into_inner).bytes
     }
@@ -325,11 +325,11 @@ impl Log {
 
     /// Waits until all writes have ended, so that another instance can open the file.
     pub(super) async fn close(&self) {
-        self.room.cancel_space_waits();
-        // A write that raft has not waited for holds the lock as long as the disk likes.
+        self.disk_space.cancel_space_waits();
+        // A write that Raft did not wait for may hold the lock for as long as the disk stalls.
         let log = self.clone();
         if let Err(error) =
-            files::run_on_log_thread(self.room.files().as_ref(), move || log.lock_log_file().close()).await
+            files::run_on_log_thread(self.disk_space.files().as_ref(), move || log.lock_log_file().close()).await
         {
             tracing::error!(%error, "cannot close the raft log");
         }
@@ -358,13 +358,13 @@ impl InMemoryLog {
                 }
             }
             Record::Truncate(from) => {
-                let gone = self.entries.split_off(&from);
-                self.bytes -= gone.values().map(payload_size).sum::<usize>();
+                let removed = self.entries.split_off(&from);
+                self.bytes -= removed.values().map(payload_size).sum::<usize>();
             }
             Record::Purge(upto) => {
-                let kept = self.entries.split_off(&(upto.index + 1));
-                let gone = std::mem::replace(&mut self.entries, kept);
-                self.bytes -= gone.values().map(payload_size).sum::<usize>();
+                let retained = self.entries.split_off(&(upto.index + 1));
+                let removed = std::mem::replace(&mut self.entries, retained);
+                self.bytes -= removed.values().map(payload_size).sum::<usize>();
                 self.purged = Some(upto);
             }
         }
@@ -499,13 +499,13 @@ impl RaftLogStorage<TypeConfig> for Log {
         if let Some(snapshot) = &mut self.snapshot {
             // openraft purges the log while it installs the leader's snapshot, and a crash in between would leave
             // neither. If the snapshot will never be saved, nothing may be purged, nor appended after the gap.
-            let closed = self.room.wait_until_closed();
+            let closed = self.disk_space.wait_until_closed();
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
                 saved = snapshot.wait_for(|reaches| *reaches >= Some(log_id)) => drop(saved),
                 () = closed => {
-                    let error = format!("cannot install the leader's snapshot: {}", self.room.close_reason());
+                    let error = format!("cannot install the leader's snapshot: {}", self.disk_space.close_reason());
                     return Err(StorageIOError::write_logs(AnyError::error(error)).into());
                 }
             }
@@ -513,9 +513,9 @@ impl RaftLogStorage<TypeConfig> for Log {
         let purged = self.write_and_publish_record(Record::Purge(log_id)).await;
         purged.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
         if self.lock_log_file().needs_compaction(self.total_entry_bytes() as u64) {
-            // Raft goes on meanwhile.
+            // Compact in the background, so that Raft can continue.
             let log = self.clone();
-            self.room.files().begin(Box::new(move || {
+            self.disk_space.files().begin(Box::new(move || {
                 if let Err(error) = log.compact() {
                     tracing::warn!(error = crate::error::format_error_chain(&error), "cannot compact the raft log");
                 }

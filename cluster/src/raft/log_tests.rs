@@ -20,7 +20,7 @@ fn key() -> Arc<DiskKey> {
     Arc::new(DiskKey::new(&[3; 32]).unwrap())
 }
 
-fn room() -> DiskSpace {
+fn disk_space() -> DiskSpace {
     DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock)
 }
 
@@ -32,15 +32,15 @@ fn agreed() -> AgreedSchemaVersion {
 }
 
 fn open(path: &Path) -> Result<Log, RaftError> {
-    Log::open(path, key(), room(), agreed())
+    Log::open(path, key(), disk_space(), agreed())
 }
 
-/// Where the records end, and room for others begins.
+/// The offset at which the records end and the preallocated space starts.
 fn end(path: &Path) -> usize {
     disk::parse_log_contents(&std::fs::read(path).unwrap(), &key()).length
 }
 
-/// Leaves no room behind the records, as if there had never been any.
+/// Removes the preallocated space after the records, as if there had never been any.
 fn trim(path: &Path) {
     std::fs::remove_file(disk::synced_length_path(path)).unwrap();
     std::fs::File::options().write(true).open(path).unwrap().set_len(end(path) as u64).unwrap();
@@ -50,16 +50,16 @@ fn indexes(log: &Log) -> Vec<u64> {
     log.memory.read().unwrap().entries.keys().copied().collect()
 }
 
-/// Records of one entry each, and where the last one begins.
+/// Writes records of one entry each. Returns the offset of the last.
 async fn written(path: &Path, count: u64) -> usize {
     let log = open(path).unwrap();
-    let mut begin = 0;
+    let mut last_offset = 0;
     for index in 0..count {
-        begin = end(path);
+        last_offset = end(path);
         log.write_and_publish_record(Record::Append(vec![entry(index)])).await.unwrap();
     }
     trim(path);
-    begin
+    last_offset
 }
 
 #[tokio::test]
@@ -75,79 +75,79 @@ async fn uncommitted_entries_are_replayed_onto_a_view() {
     assert_eq!((view.tasks().len(), view.version()), (1, 1));
 }
 
-/// One entry, and behind it a record of many sectors. Where that begins.
+/// Writes one entry, then a record that spans many sectors. Returns that record's offset.
 async fn written_long(path: &Path) -> usize {
     written(path, 1).await;
-    let begin = end(path);
+    let last_offset = end(path);
     open(path).unwrap().write_and_publish_record(Record::Append((1..20).map(entry).collect())).await.unwrap();
     trim(path);
-    begin
+    last_offset
 }
 
 #[tokio::test]
-async fn a_log_that_was_cut_short_or_is_gone_is_refused() {
+async fn truncated_or_missing_raft_log_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
     let log = open(&path).unwrap();
     for index in 0..3 {
         log.write_and_publish_record(Record::Append(vec![entry(index)])).await.unwrap();
     }
-    let (whole, end) = (std::fs::read(&path).unwrap(), end(&path));
+    let (intact, end) = (std::fs::read(&path).unwrap(), end(&path));
     for length in 0..end {
-        std::fs::write(&path, &whole[..length]).unwrap();
+        std::fs::write(&path, &intact[..length]).unwrap();
         assert!(matches!(open(&path), Err(RaftError::Corrupt { .. })), "cut at {length}");
     }
     std::fs::remove_file(&path).unwrap();
     assert!(matches!(open(&path), Err(RaftError::Missing { .. })));
-    std::fs::write(&path, &whole[..end + 4096]).unwrap();
+    std::fs::write(&path, &intact[..end + 4096]).unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [0, 1, 2], "room is all that is missing");
 }
 
 #[tokio::test]
-async fn a_torn_last_record_is_dropped_wherever_it_was_cut() {
+async fn torn_last_raft_record_is_dropped_at_any_offset() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
-    let begin = written_long(&path).await;
-    let whole = std::fs::read(&path).unwrap();
-    let dropped = |torn: &[u8], how: &str| {
+    let last_offset = written_long(&path).await;
+    let intact = std::fs::read(&path).unwrap();
+    let dropped = |torn: &[u8], case: &str| {
         std::fs::write(&path, torn).unwrap();
-        assert_eq!(indexes(&open(&path).unwrap()), [0], "{how}");
-        assert_eq!(end(&path), begin);
+        assert_eq!(indexes(&open(&path).unwrap()), [0], "{case}");
+        assert_eq!(end(&path), last_offset);
     };
-    for length in begin..whole.len() {
-        dropped(&whole[..length], &format!("cut at {length}"));
+    for length in last_offset..intact.len() {
+        dropped(&intact[..length], &format!("cut at {length}"));
     }
-    // The disk has written some of its sectors, and the others hold what was there before: nothing.
-    let sectors: Vec<usize> = (begin..whole.len()).filter(|at| *at == begin || at % 512 == 0).collect();
+    // Only some of the record's sectors were written; the others still hold zeros.
+    let sectors: Vec<usize> = (last_offset..intact.len()).filter(|at| *at == last_offset || at % 512 == 0).collect();
     assert!(sectors.len() > 3);
     for from in &sectors {
-        let upto = whole.len().min((from / 512 + 1) * 512);
-        let mut torn = whole.clone();
+        let upto = intact.len().min((from / 512 + 1) * 512);
+        let mut torn = intact.clone();
         torn[*from..upto].fill(0);
         dropped(&torn, &format!("without {from}..{upto}"));
         torn[*from..].fill(0);
-        torn.resize(whole.len() + 4096, 0);
+        torn.resize(intact.len() + 4096, 0);
         dropped(&torn, &format!("without all behind {from}"));
     }
     open(&path).unwrap().write_and_publish_record(Record::Append(vec![entry(1)])).await.unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [0, 1]);
 }
 
-/// What was written wholly was acknowledged, or might have been.
+/// A completely written record was, or may have been, acknowledged.
 #[tokio::test]
-async fn a_flipped_bit_in_the_last_record_is_not_a_crash() {
+async fn bit_flip_in_last_raft_record_is_corruption_not_torn_write() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
-    let begin = written_long(&path).await;
-    let whole = std::fs::read(&path).unwrap();
-    for byte in begin..whole.len() {
+    let last_offset = written_long(&path).await;
+    let intact = std::fs::read(&path).unwrap();
+    for byte in last_offset..intact.len() {
         for bit in [0usize, 7] {
-            let mut damaged = whole.clone();
+            let mut damaged = intact.clone();
             damaged[byte] ^= 1 << bit;
-            damaged.resize(whole.len() + bit * 100, 0);
+            damaged.resize(intact.len() + bit * 100, 0);
             std::fs::write(&path, &damaged).unwrap();
             let opened = open(&path);
-            assert!(matches!(opened, Err(RaftError::Corrupt { .. })), "byte {}, bit {bit}", byte - begin);
+            assert!(matches!(opened, Err(RaftError::Corrupt { .. })), "byte {}, bit {bit}", byte - last_offset);
             assert_eq!(std::fs::read(&path).unwrap(), damaged, "a refused file is not touched");
         }
     }
@@ -156,26 +156,26 @@ async fn a_flipped_bit_in_the_last_record_is_not_a_crash() {
 }
 
 #[tokio::test]
-async fn damage_before_the_last_record_is_refused() {
+async fn raft_log_corruption_before_last_record_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
-    let begin = written(&path, 3).await;
-    let whole = std::fs::read(&path).unwrap();
-    for byte in 0..begin {
-        let mut damaged = whole.clone();
+    let last_offset = written(&path, 3).await;
+    let intact = std::fs::read(&path).unwrap();
+    for byte in 0..last_offset {
+        let mut damaged = intact.clone();
         damaged[byte] ^= 0x10;
         std::fs::write(&path, &damaged).unwrap();
         let error = open(&path).unwrap_err();
         assert!(matches!(error, RaftError::Corrupt { .. }), "byte {byte}: {error}");
         assert_eq!(std::fs::read(&path).unwrap(), damaged, "a refused file is not touched");
     }
-    std::fs::write(&path, &whole).unwrap();
+    std::fs::write(&path, &intact).unwrap();
     let other = Arc::new(DiskKey::new(&[4; 32]).unwrap());
-    assert!(matches!(Log::open(&path, other, room(), agreed()), Err(RaftError::Corrupt { .. })));
+    assert!(matches!(Log::open(&path, other, disk_space(), agreed()), Err(RaftError::Corrupt { .. })));
 }
 
 #[tokio::test]
-async fn a_hole_that_swallows_many_records_is_not_the_end() {
+async fn zeroed_range_in_middle_of_raft_log_is_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
     written(&path, 20).await;
@@ -189,22 +189,22 @@ async fn a_hole_that_swallows_many_records_is_not_the_end() {
     assert_eq!(std::fs::read(&path).unwrap(), damaged, "a refused file is not touched");
 }
 
-/// Damage that a crash cannot have done, wherever it lies: a whole record or the beginning of one follows it.
+/// A crash cannot cause damage that is followed by a complete or partial record.
 #[tokio::test]
-async fn a_damaged_record_before_a_torn_one_is_refused() {
+async fn corrupt_raft_record_before_torn_record_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
-    let begin = written(&path, 4).await;
-    let whole = std::fs::read(&path).unwrap();
-    let mut damaged = whole[..begin + FRAME_HEADER_BYTES + 20].to_vec();
-    damaged[begin - 5] ^= 1;
+    let last_offset = written(&path, 4).await;
+    let intact = std::fs::read(&path).unwrap();
+    let mut damaged = intact[..last_offset + FRAME_HEADER_BYTES + 20].to_vec();
+    damaged[last_offset - 5] ^= 1;
     std::fs::write(&path, &damaged).unwrap();
     assert!(matches!(open(&path), Err(RaftError::Corrupt { .. })));
-    // A whole record between two that are damaged: only its seal tells that it is one.
-    let mut damaged = whole;
+    // An intact record between two damaged ones is recognizable only by its authentication tag.
+    let mut damaged = intact;
     let last = damaged.len();
     damaged[disk::HEADER.len()..disk::HEADER.len() + 30].fill(0);
-    damaged[begin..begin + 30].fill(0xff);
+    damaged[last_offset..last_offset + 30].fill(0xff);
     std::fs::write(&path, &damaged[..last]).unwrap();
     assert!(matches!(open(&path), Err(RaftError::Corrupt { .. })));
 }
@@ -212,7 +212,7 @@ async fn a_damaged_record_before_a_torn_one_is_refused() {
 proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig::with_cases(200))]
     #[test]
-    fn no_hole_is_taken_for_the_end_unless_it_reaches_the_last_record(
+    fn raft_log_damage_counts_as_torn_tail_only_if_it_reaches_last_record(
         from in 0.0..1.0f64, bytes in 1..6000usize, fill in proptest::prelude::any::<u8>(),
     ) {
         static WRITTEN: std::sync::OnceLock<(Vec<u8>, usize)> = std::sync::OnceLock::new();
@@ -245,7 +245,7 @@ proptest::proptest! {
 }
 
 #[tokio::test]
-async fn truncation_purge_and_vote_survive_a_restart() {
+async fn raft_log_truncation_purge_and_vote_survive_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
     let mut log = open(&path).unwrap();
@@ -258,54 +258,60 @@ async fn truncation_purge_and_vote_survive_a_restart() {
     assert_eq!(indexes(&open(&path).unwrap()), [5, 6, 7]);
     log.compact().unwrap();
     log.write_and_publish_record(Record::Append(vec![entry(8)])).await.unwrap();
-    let mut again = open(&path).unwrap();
-    assert_eq!(indexes(&again), [5, 6, 7, 8]);
-    assert_eq!(again.read_vote().await.unwrap(), Some(vote));
-    let state = again.get_log_state().await.unwrap();
+    let mut reopened = open(&path).unwrap();
+    assert_eq!(indexes(&reopened), [5, 6, 7, 8]);
+    assert_eq!(reopened.read_vote().await.unwrap(), Some(vote));
+    let state = reopened.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(entry(4).log_id));
-    assert!(!again.was_never_written());
+    assert!(!reopened.was_never_written());
     let content = std::fs::read(&path).unwrap();
     assert!(!content.windows(11).any(|window| window == b"transaction"));
 }
 
 #[tokio::test]
-async fn a_rewritten_log_has_records_that_can_be_read_again() {
+async fn compacted_raft_log_has_bounded_records_and_can_be_reopened() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("log");
     written(&path, 7).await;
     let log = open(&path).unwrap();
     let entries = |limit| {
         let records = log.memory.read().unwrap().to_compacted_records(limit);
-        let of = |record: &Record| match record {
+        let entry_count = |record: &Record| match record {
             Record::Append(entries) => entries.len(),
             _ => 0,
         };
-        records.iter().map(of).collect::<Vec<_>>()
+        records.iter().map(entry_count).collect::<Vec<_>>()
     };
     let one = "transaction 0".len();
     assert_eq!(entries(REWRITE_BYTES_MAX), [7]);
     assert_eq!(entries(one * 3), [3, 3, 1]);
     assert_eq!(entries(one - 1), [1; 7]);
     let records = log.memory.read().unwrap().to_compacted_records(one * 3);
-    // What comes while the copy is made is in it, too.
+    // Records appended during compaction end up in the copy too.
     log.lock_log_file().begin_compaction().unwrap();
-    let copy = LogFile::create(log.room.files(), &disk::compaction_temp_path(&path), key(), agreed(), &records);
+    let copy = LogFile::create(log.disk_space.files(), &disk::compaction_temp_path(&path), key(), agreed(), &records);
     log.write_and_publish_record(Record::Append(vec![entry(7)])).await.unwrap();
     log.lock_log_file().finish_compaction(copy).unwrap();
     log.write_and_publish_record(Record::Append(vec![entry(8)])).await.unwrap();
     assert_eq!(indexes(&open(&path).unwrap()), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
-    // The file is another's once it is closed.
+    // Once the log is closed, its file belongs to the next instance.
     log.lock_log_file().begin_compaction().unwrap();
     log.close().await;
     log.lock_log_file()
-        .finish_compaction(LogFile::create(log.room.files(), &disk::compaction_temp_path(&path), key(), agreed(), &[]))
+        .finish_compaction(LogFile::create(
+            log.disk_space.files(),
+            &disk::compaction_temp_path(&path),
+            key(),
+            agreed(),
+            &[],
+        ))
         .unwrap_err();
     assert!(log.write_and_publish_record(Record::Append(vec![entry(9)])).await.is_err());
     assert_eq!(indexes(&open(&path).unwrap()).len(), 9);
 }
 
 #[tokio::test]
-async fn a_log_knows_its_bytes_and_where_to_cut() {
+async fn raft_log_tracks_entry_bytes_and_purge_point() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(&directory.path().join("log")).unwrap();
     let one = "transaction 0".len();
@@ -326,12 +332,12 @@ async fn a_log_knows_its_bytes_and_where_to_cut() {
 }
 
 #[test]
-fn a_log_is_written_while_every_thread_for_blocking_work_is_taken() {
+fn raft_log_write_succeeds_while_blocking_pool_is_exhausted() {
     let directory = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
         let (end, ended) = std::sync::mpsc::channel::<()>();
-        // As a container does that takes its whole grace period to stop.
+        // Occupy the only blocking thread, like a container that takes its whole grace period to stop.
         let stopping = tokio::task::spawn_blocking(move || ended.recv());
         let log = open(&directory.path().join("log")).unwrap();
         let clock = AgentEnv::system().clock;
@@ -346,7 +352,7 @@ fn a_log_is_written_while_every_thread_for_blocking_work_is_taken() {
 }
 
 #[tokio::test]
-async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
+async fn only_leader_appends_before_sync_and_commit_waits_for_sync() {
     for (leader, goes_ahead) in [(7, true), (8, false)] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
@@ -354,7 +360,7 @@ async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
         log.save_vote(&Vote::new_committed(1, leader)).await.unwrap();
         log.write_and_publish_record(Record::Append(vec![entry(0)])).await.unwrap();
         let (hanging, released) = std::sync::mpsc::channel::<()>();
-        log.room.files().begin_in_turn(Box::new(move || _ = released.recv()));
+        log.disk_space.files().begin_in_turn(Box::new(move || _ = released.recv()));
         assert_eq!(log.blocking_append([entry(1)]).now_or_never().is_some(), goes_ahead);
         assert_eq!(indexes(&log).contains(&1), goes_ahead);
         if goes_ahead {
@@ -369,7 +375,7 @@ async fn only_a_leader_goes_ahead_of_its_disk_and_commits_nothing_meanwhile() {
 }
 
 #[tokio::test]
-async fn what_the_leaders_disk_has_refused_is_never_committed_nor_followed() {
+async fn failed_leader_log_write_blocks_commit_and_later_writes() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(&directory.path().join("log")).unwrap().with_member_id(7);
     log.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
@@ -383,7 +389,7 @@ async fn what_the_leaders_disk_has_refused_is_never_committed_nor_followed() {
 }
 
 #[tokio::test]
-async fn who_closes_it_on_a_hanging_disk_holds_up_nobody_else() {
+async fn closing_raft_log_on_hung_disk_does_not_block_runtime() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(&directory.path().join("log")).unwrap();
     let mut closing = std::pin::pin!(log.close());

@@ -30,37 +30,37 @@ pub(super) struct StateMachine {
     applied: Option<LogId<RaftId>>,
     membership: StoredMembership<RaftId, Node>,
     file: Arc<SnapshotFile>,
-    room: DiskSpace,
+    disk_space: DiskSpace,
     agreed: AgreedSchemaVersion,
     /// The ID of the member that owns it.
     member: Option<RaftId>,
 }
 
 impl StateMachine {
-    /// Begins with the snapshot in `file`; the log is applied again from there on.
+    /// Starts from the snapshot in `file`; the log is replayed from there.
     ///
     /// # Errors
     /// If the snapshot is invalid.
     pub(super) fn new(
         file: SnapshotFile,
         path: &Path,
-        room: DiskSpace,
+        disk_space: DiskSpace,
         agreed: AgreedSchemaVersion,
     ) -> Result<Self, RaftError> {
         let file = Arc::new(file);
-        let mut machine = Self {
+        let mut state_machine = Self {
             views: watch::Sender::new(Arc::default()),
             applied: None,
             membership: StoredMembership::default(),
             file: file.clone(),
-            room,
+            disk_space,
             agreed,
             member: None,
         };
         if let Some(stored) = file.current() {
-            machine.restore_from_snapshot(&stored.meta, view_from_snapshot(&stored, path)?);
+            state_machine.restore_from_snapshot(&stored.meta, view_from_snapshot(&stored, path)?);
         }
-        Ok(machine)
+        Ok(state_machine)
     }
 
     /// Sets the member's ID, so that it can recognize entries written as leader.
@@ -78,18 +78,18 @@ impl StateMachine {
         self.file.clone()
     }
 
-    /// Reads the leader's snapshot, and only then saves it: it replaces one that this release can read.
+    /// Decodes the leader's snapshot before saving it, because it replaces one that this release can read.
     async fn decode_and_save_snapshot(&self, stored: StoredSnapshot) -> Result<View, Failure> {
         let (data, signature) = (stored.data.clone(), stored.meta.signature());
-        let view = files::run_blocking(self.room.files().as_ref(), move || {
+        let view = files::run_blocking(self.disk_space.files().as_ref(), move || {
             decode_rejecting_unknown_fields(&data).map(View::from_snapshot)
         })
         .await;
         let view = view.and_then(|view| view.map_err(std::io::Error::other));
         let view = view.map_err(|error| StorageIOError::read_snapshot(Some(signature), AnyError::new(&error)))?;
         let older = snapshots_to_keep(&self.views.borrow());
-        let write = || save_snapshot(self.file.clone(), &self.room, stored.clone(), older);
-        self.room
+        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), older);
+        self.disk_space
             .retry_write_while_disk_full(self.file.path(), write)
             .await
             .map_err(|error| snapshot_write_error(&stored, &error))?;
@@ -104,7 +104,7 @@ impl StateMachine {
     }
 
     fn update_agreed_schema_version(&self, view: &View) {
-        // Without a cluster it is not known yet, however new this release is.
+        // Without a cluster object the agreed version is unknown, however new this release is.
         self.agreed.set(view.cluster().map_or(0, |cluster| cluster.level));
     }
 
@@ -138,7 +138,7 @@ pub(crate) struct UnknownFieldsError;
 /// If the message is malformed or has fields unknown to this release.
 pub(crate) fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
     let message = M::decode(bytes).map_err(|_| UnknownFieldsError)?;
-    // A field that is not known is left out when the message is written again.
+    // Re-encoding drops unknown fields, which changes the length.
     if message.encoded_len() == bytes.len() { Ok(message) } else { Err(UnknownFieldsError) }
 }
 
@@ -204,7 +204,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // A member that catches up applies thousands of entries, on the thread that also answers heartbeats.
                 tokio::task::coop::consume_budget().await;
             } else if self.member != Some(entry.log_id.leader_id.node_id) {
-                // A follower has heard of this commit with the next entry, for whose answer the leader waits.
+                // A follower learns of this commit with the next entry. Yield, because the leader is waiting for the response to that
+                // entry.
                 tokio::task::yield_now().await;
             }
             let applied =
@@ -224,7 +225,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             applied: self.applied,
             membership: self.membership.clone(),
             file: self.file.clone(),
-            room: self.room.clone(),
+            disk_space: self.disk_space.clone(),
         }
     }
 
@@ -238,11 +239,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), Failure> {
         let stored = StoredSnapshot { meta: meta.clone(), data: Arc::new(snapshot.into_inner()) };
-        // openraft hears of no failure here while the log waits for this snapshot.
+        // openraft does not see a failure here while the log waits for this snapshot.
         let view = self
             .decode_and_save_snapshot(stored)
             .await
-            .inspect_err(|error| self.room.cancel_waits_with_error(error.to_string()))?;
+            .inspect_err(|error| self.disk_space.cancel_waits_with_error(error.to_string()))?;
         self.restore_from_snapshot(meta, view);
         Ok(())
     }
@@ -259,7 +260,7 @@ pub(super) struct ViewSnapshotBuilder {
     applied: Option<LogId<RaftId>>,
     membership: StoredMembership<RaftId, Node>,
     file: Arc<SnapshotFile>,
-    room: DiskSpace,
+    disk_space: DiskSpace,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
@@ -271,12 +272,13 @@ impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
             snapshot_id: format!("{at}-{}", SystemRng.id()),
         };
         let view = self.view.clone();
-        let data = files::run_blocking(self.room.files().as_ref(), move || view.to_snapshot().encode_to_vec()).await;
+        let data =
+            files::run_blocking(self.disk_space.files().as_ref(), move || view.to_snapshot().encode_to_vec()).await;
         let data = data.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
         let stored = StoredSnapshot { meta, data: Arc::new(data) };
         let older = snapshots_to_keep(&self.view);
-        let write = || save_snapshot(self.file.clone(), &self.room, stored.clone(), older);
-        self.room
+        let write = || save_snapshot(self.file.clone(), &self.disk_space, stored.clone(), older);
+        self.disk_space
             .write_in_background(self.file.path(), write)
             .await
             .map_err(|error| snapshot_write_error(&stored, &error))?;
@@ -292,11 +294,11 @@ fn snapshots_to_keep(view: &View) -> u64 {
 /// One attempt, outside of the async threads.
 async fn save_snapshot(
     file: Arc<SnapshotFile>,
-    room: &DiskSpace,
+    disk_space: &DiskSpace,
     stored: StoredSnapshot,
     older: u64,
 ) -> Result<(), std::io::Error> {
-    files::run_blocking(room.files().as_ref(), move || file.save(stored, older)).await?
+    files::run_blocking(disk_space.files().as_ref(), move || file.save(stored, older)).await?
 }
 
 fn snapshot_write_error(stored: &StoredSnapshot, error: &std::io::Error) -> StorageIOError<RaftId> {
@@ -321,33 +323,37 @@ mod tests {
         async fn build(&self) -> Result<(tempfile::TempDir, Log, StateMachine), Failure> {
             let directory = tempfile::tempdir().unwrap();
             let key = Arc::new(DiskKey::new(&DiskKey::generate()).unwrap());
-            let room = DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock);
-            let log =
-                Log::open(&directory.path().join("log"), key.clone(), room.clone(), AgreedSchemaVersion::default())
-                    .unwrap();
+            let disk_space = DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock);
+            let log = Log::open(
+                &directory.path().join("log"),
+                key.clone(),
+                disk_space.clone(),
+                AgreedSchemaVersion::default(),
+            )
+            .unwrap();
             let path = directory.path().join("snapshot");
-            let snapshot = SnapshotFile::open(room.files(), &path, key).unwrap();
-            let machine = StateMachine::new(snapshot, &path, room, AgreedSchemaVersion::default()).unwrap();
-            Ok((directory, log, machine))
+            let snapshot = SnapshotFile::open(disk_space.files(), &path, key).unwrap();
+            let state_machine = StateMachine::new(snapshot, &path, disk_space, AgreedSchemaVersion::default()).unwrap();
+            Ok((directory, log, state_machine))
         }
     }
 
     #[test]
-    fn what_a_newer_release_has_written_is_refused_as_a_whole() {
+    fn raft_entry_from_newer_release_is_rejected_atomically() {
         let entry = |bytes: Vec<u8>| Entry::<TypeConfig> {
             log_id: LogId::new(openraft::CommittedLeaderId::new(1, 1), 1),
             payload: EntryPayload::Normal(Transaction(bytes.into())),
         };
         let task = crate::model::Task { id: "t".into(), ..Default::default() };
-        let known = StoreTransaction { actions: vec![create(task)], time_ns: 5, ..Default::default() };
-        assert_eq!(apply_entry(&mut View::default(), &entry(known.encode_to_vec())).unwrap().refused, None);
-        // A field with a number of later.
-        let mut newer = known.encode_to_vec();
+        let supported = StoreTransaction { actions: vec![create(task)], time_ns: 5, ..Default::default() };
+        assert_eq!(apply_entry(&mut View::default(), &entry(supported.encode_to_vec())).unwrap().refused, None);
+        // A field number from a future release.
+        let mut newer = supported.encode_to_vec();
         prost::encoding::string::encode(900, &"later".to_owned(), &mut newer);
-        // An object of a kind of later is removed.
-        let gone = crate::api::ObjectRef { kind: 900, id: "x".into() };
-        let gone = StoreAction { action: Some(store_action::Action::Remove(gone)) };
-        let of_a_later_kind = StoreTransaction { actions: vec![gone], ..Default::default() }.encode_to_vec();
+        // The removal of an object whose kind is from a future release.
+        let removal = crate::api::ObjectRef { kind: 900, id: "x".into() };
+        let removal = StoreAction { action: Some(store_action::Action::Remove(removal)) };
+        let of_a_later_kind = StoreTransaction { actions: vec![removal], ..Default::default() }.encode_to_vec();
         for bytes in [newer, of_a_later_kind, b"\xff".to_vec()] {
             let mut view = View::default();
             assert_eq!(apply_entry(&mut view, &entry(bytes)), Err(UnknownFieldsError));
@@ -356,10 +362,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_log_does_not_wait_for_a_snapshot_that_cannot_be_read_or_saved() {
+    async fn raft_log_purge_fails_instead_of_waiting_for_failed_snapshot() {
         for data in [View::default().to_snapshot().encode_to_vec(), vec![0xff]] {
-            let (directory, log, mut machine) = OnDisk.build().await.unwrap();
-            let mut log = log.with_snapshot(&machine.file);
+            let (directory, log, mut state_machine) = OnDisk.build().await.unwrap();
+            let mut log = log.with_snapshot(&state_machine.file);
             std::fs::create_dir(directory.path().join("snapshot")).unwrap();
             let last = LogId::new(openraft::CommittedLeaderId::new(1, 1), 9);
             let meta = SnapshotMeta {
@@ -367,14 +373,14 @@ mod tests {
                 last_membership: StoredMembership::default(),
                 snapshot_id: "9".into(),
             };
-            let cause = machine.install_snapshot(&meta, Box::new(Cursor::new(data))).await.unwrap_err();
-            let told = openraft::storage::RaftLogStorage::purge(&mut log, last).await.unwrap_err();
-            assert!(told.to_string().contains(&cause.to_string()), "{told}");
+            let cause = state_machine.install_snapshot(&meta, Box::new(Cursor::new(data))).await.unwrap_err();
+            let error = openraft::storage::RaftLogStorage::purge(&mut log, last).await.unwrap_err();
+            assert!(error.to_string().contains(&cause.to_string()), "{error}");
         }
     }
 
     #[test]
-    fn openrafts_own_suite_accepts_log_and_machine() {
+    fn raft_log_and_state_machine_pass_openraft_suite() {
         Suite::test_all(OnDisk).unwrap();
     }
 }

@@ -29,7 +29,7 @@ const REMOVED_MAX: usize = 1000;
 /// Why the membership was not changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MembershipError {
-    /// This member does not lead.
+    /// This member is not the leader.
     #[error("this manager is not the leader")]
     NotLeader,
     /// Timed out waiting for another membership change or for a quorum.
@@ -117,17 +117,17 @@ impl RaftNode {
         for member in stale {
             self.remove_raft_member(member.raft_id).await?;
         }
-        let known = self.members().into_iter().find(|m| m.raft_id == raft_id);
-        if let Some(before) = known.as_ref().filter(|member| member.addr != node.addr) {
+        let existing = self.members().into_iter().find(|m| m.raft_id == raft_id);
+        if let Some(before) = existing.as_ref().filter(|member| member.addr != node.addr) {
             self.reject_cloned_member(before, &node.addr).await?;
             // It has moved. Messages name their intended member, so one member is never mistaken for another.
             self.commit_membership_change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
-        // Not for a learner that asks again: at every change openraft begins anew with the snapshot that is on its way.
-        if known.is_none() {
+        // Skip this for a learner that retries: on every membership change, openraft restarts the snapshot transfer.
+        if existing.is_none() {
             self.commit_membership_change(ChangeMembers::AddNodes(BTreeMap::from([(raft_id, node.clone())]))).await?;
         }
-        if !known.is_some_and(|member| member.voter) {
+        if !existing.is_some_and(|member| member.voter) {
             self.wait_for_catch_up(raft_id).await?;
             self.commit_membership_change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id]))).await?;
         }
@@ -150,7 +150,7 @@ impl RaftNode {
         self.store_manager_status(node_id, None).await
     }
 
-    /// Completes a change which a leader before this one left half done.
+    /// Completes a membership change that a previous leader left unfinished.
     ///
     /// # Errors
     /// Why it could not be completed.
@@ -169,12 +169,12 @@ impl RaftNode {
     /// If it could not be committed.
     pub(crate) async fn raise_schema_version(&self) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
-        let known = |id| match id == self.id {
+        let level_of = |id| match id == self.id {
             true => LEVEL,
-            false if self.is_member_reachable(id) => self.heard.supported_schema_version(id).min(LEVEL),
+            false if self.is_member_reachable(id) => self.liveness.supported_schema_version(id).min(LEVEL),
             false => 0,
         };
-        let level = self.members().iter().map(|member| known(member.raft_id)).min().unwrap_or_default();
+        let level = self.members().iter().map(|member| level_of(member.raft_id)).min().unwrap_or_default();
         if level <= self.level() {
             return Ok(());
         }
@@ -192,7 +192,7 @@ impl RaftNode {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(1000)) => {}
+                () = self.settings.env.clock.sleep(self.settings.timing.scaled_millis(1000)) => {}
             }
             if let Err(error) = self.raise_schema_version().await {
                 tracing::warn!(
@@ -230,8 +230,8 @@ impl RaftNode {
         let _silence = HandoverGuard::new(self);
         let timing = self.settings.timing;
         let unreachable = |reason: String| MembershipError::Unreachable { addr: successor.addr.clone(), reason };
-        self.settings.surroundings.clock.sleep(timing.scaled_millis(100) + timing.leader_lease_duration()).await;
-        // Where this member's port refuses, the others have not waited to be asked.
+        self.settings.env.clock.sleep(timing.scaled_millis(100) + timing.leader_lease_duration()).await;
+        // If this member's port refuses connections, the others have already held an election.
         if !self.elections.other_member_is_leader().await {
             let channel =
                 self.settings.peers.channel(&successor.addr).map_err(|error| unreachable(error.to_string()))?;
@@ -245,7 +245,7 @@ impl RaftNode {
         let (id, wait) = (self.id, self.raft.wait(Some(timing.leader_wait_timeout())));
         let followed =
             wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != id), "another leader");
-        // Cancel safe: the one arm only waits, the other only asks.
+        // Cancel safe: one arm only waits, and the other only polls.
         tokio::select! {
             followed = followed => followed.map(drop).map_err(|error| MembershipError::Timeout(error.to_string())),
             error = self.wait_for_successor() => Err(error),
@@ -258,7 +258,7 @@ impl RaftNode {
     async fn wait_for_successor(&self) -> MembershipError {
         loop {
             let is_elected = self.elections.other_member_is_leader().await;
-            self.settings.surroundings.clock.sleep(self.settings.timing.heartbeat_interval()).await;
+            self.settings.env.clock.sleep(self.settings.timing.heartbeat_interval()).await;
             if is_elected && let Err(error) = self.raft.trigger().heartbeat().await {
                 return MembershipError::Core(error.to_string());
             }
@@ -282,11 +282,11 @@ impl RaftNode {
 
     async fn commit_membership_change(&self, change: ChangeMembers<RaftId, Node>) -> Result<(), MembershipError> {
         let limit = self.settings.timing.request_timeout();
-        let clock = &self.settings.surroundings.clock;
-        let begun = clock.instant();
+        let clock = &self.settings.env.clock;
+        let started = clock.instant();
         loop {
-            let left = limit.saturating_sub(clock.instant().saturating_duration_since(begun));
-            let result = self.with_timeout(left, self.raft.change_membership(change.clone(), false)).await;
+            let remaining = limit.saturating_sub(clock.instant().saturating_duration_since(started));
+            let result = self.with_timeout(remaining, self.raft.change_membership(change.clone(), false)).await;
             match result {
                 Err(_) => return Err(MembershipError::Timeout("no answer from a majority".into())),
                 Ok(Ok(_)) => return Ok(()),
@@ -334,11 +334,11 @@ impl RaftNode {
     /// member.
     async fn reject_cloned_member(&self, member: &Member, addr: &str) -> Result<(), MembershipError> {
         let before = Node { node_id: member.node_id.clone(), addr: member.addr.clone() };
-        let stays = match member.raft_id == self.id {
+        let is_duplicate = match member.raft_id == self.id {
             true => addr != self.settings.addr,
             false => self.elections.is_member_reachable_at(member.raft_id, &before).await,
         };
-        if stays { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
+        if is_duplicate { Err(MembershipError::Twice(before.addr)) } else { Ok(()) }
     }
 
     /// Rejects a non-member that has log entries. They may predate the swarm's recreation from a state too old to list
@@ -348,7 +348,8 @@ impl RaftNode {
         if is_member() || !self.peer_has_log_entries(addr).await? {
             return Ok(());
         }
-        // It will erase its log: a leader that was deposed must not say so to a voter whom its successor has added.
+        // Confirm leadership first, because the peer will erase its log: a deposed leader must not send `Removed` to a voter that its
+        // successor has added.
         self.propose(Vec::new()).await?;
         if is_member() { Ok(()) } else { Err(MembershipError::Removed) }
     }
@@ -360,10 +361,10 @@ impl RaftNode {
         let mut request = Request::new(PositionRequest {});
         request.set_timeout(self.settings.timing.connect_timeout());
         match RaftMembershipClient::new(channel).position(request).await {
-            Ok(answer) => Ok(answer.into_inner().newest.is_some()),
-            // It has a state, in which this leader is no manager.
+            Ok(response) => Ok(response.into_inner().newest.is_some()),
+            // The peer has state in which this leader is not a manager.
             Err(status) if status.code() == Code::PermissionDenied => Ok(true),
-            // An earlier release does not say.
+            // An earlier release does not implement this call.
             Err(status) if status.code() == Code::Unimplemented => Ok(false),
             Err(status) => Err(unreachable(crate::transport::describe_status(&status))),
         }
@@ -373,7 +374,7 @@ impl RaftNode {
         self.propose_with_retry(|view| {
             let node = view.nodes().get(node_id)?;
             // A manager that cannot write never sees that its error was stored, and keeps reporting it.
-            if node.manager_status.clone().map(|noted| ManagerStatus { trouble: String::new(), ..noted }) == status {
+            if node.manager_status.clone().map(|stored| ManagerStatus { trouble: String::new(), ..stored }) == status {
                 return None;
             }
             let mut node = model::Node::clone(node);
@@ -383,11 +384,11 @@ impl RaftNode {
         .await
     }
 
-    async fn store_manager_error(&self, node_id: &str, trouble: &str) -> Result<(), MembershipError> {
+    async fn store_manager_error(&self, node_id: &str, error: &str) -> Result<(), MembershipError> {
         self.propose_with_retry(|view| {
             let mut node = model::Node::clone(view.nodes().get(node_id)?);
-            let status = node.manager_status.as_mut().filter(|status| status.trouble != trouble)?;
-            trouble.clone_into(&mut status.trouble);
+            let status = node.manager_status.as_mut().filter(|status| status.trouble != error)?;
+            error.clone_into(&mut status.trouble);
             Some(update(node))
         })
         .await
@@ -459,9 +460,9 @@ impl RaftMembership for MembershipService {
         let request = request.into_inner();
         let view = self.raft.view();
         let node = view.nodes().get(caller.node_id.as_str());
-        // One that is being demoted must not come back.
-        let wanted = |node: &model::Node| node.spec.desired_role == NodeRole::Manager;
-        if !node.is_some_and(|node| node.role == NodeRole::Manager && wanted(node)) {
+        // A node that is being demoted must not rejoin.
+        let should_be_manager = |node: &model::Node| node.spec.desired_role == NodeRole::Manager;
+        if !node.is_some_and(|node| node.role == NodeRole::Manager && should_be_manager(node)) {
             return Err(Status::permission_denied("this node is not a manager of the swarm"));
         }
         tracing::info!(node = %caller.node_id, addr = request.addr, "a manager joins");
@@ -506,8 +507,8 @@ impl RaftMembership for MembershipService {
     }
 
     async fn reach(&self, request: Request<ReachRequest>) -> Result<Response<ReachResponse>, Status> {
-        let wanted = request.into_inner().raft_ids;
-        Ok(Response::new(ReachResponse { raft_ids: self.raft.probe_members(&wanted).await }))
+        let requested = request.into_inner().raft_ids;
+        Ok(Response::new(ReachResponse { raft_ids: self.raft.probe_members(&requested).await }))
     }
 
     async fn position(&self, _request: Request<PositionRequest>) -> Result<Response<PositionResponse>, Status> {

@@ -88,7 +88,7 @@ pub enum RaftError {
         /// The offset of the corruption.
         offset: u64,
     },
-    /// There was a log, and there is none.
+    /// The Raft log used to exist, but is missing.
     #[error(
         "{path} is missing, so this manager has lost its raft log. If its disk is not mounted, mount it; otherwise {REMEDY}"
     )]
@@ -102,7 +102,7 @@ pub enum RaftError {
         /// The file's path.
         path: PathBuf,
     },
-    /// A newer release has written what this one cannot read.
+    /// A newer release has written data that this release cannot read.
     #[error("{path} cannot be used: {reason}")]
     Newer {
         /// The file's path.
@@ -110,7 +110,7 @@ pub enum RaftError {
         /// Recovery advice.
         reason: String,
     },
-    /// openraft refuses the settings or has failed.
+    /// openraft rejected the settings or has failed.
     #[error("raft: {0}")]
     Core(String),
 }

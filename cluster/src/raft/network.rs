@@ -50,7 +50,7 @@ pub(super) struct PeerLiveness {
 
 #[derive(Debug, Default)]
 struct PeerStatus {
-    answered: Option<Instant>,
+    last_response: Option<Instant>,
     /// The state schema version that it last reported.
     level: u32,
     /// The time scale that it last reported.
@@ -71,21 +71,21 @@ impl PeerLiveness {
         work(self.members.lock().unwrap_or_else(PoisonError::into_inner).entry(member).or_default())
     }
 
-    fn record_response(&self, member: RaftId, addr: &str, answer: &RaftMessage) {
+    fn record_response(&self, member: RaftId, addr: &str, response: &RaftMessage) {
         let now = self.clock.instant();
-        let back = self.with_peer(member, |member| {
-            (member.answered, member.level, member.refusal) = (Some(now), answer.level, None);
+        let is_reachable_again = self.with_peer(member, |member| {
+            (member.last_response, member.level, member.refusal) = (Some(now), response.level, None);
             std::mem::take(&mut member.silent)
         });
-        if back {
+        if is_reachable_again {
             tracing::info!(addr, "the manager answers again");
         }
-        if self.is_new_time_scale_mismatch(member, answer.limits_percent) {
-            let (percent, own) = (answer.limits_percent, self.timing.scale_percent());
+        if self.is_new_time_scale_mismatch(member, response.limits_percent) {
+            let (percent, local_percent) = (response.limits_percent, self.timing.scale_percent());
             tracing::warn!(
                 addr,
                 percent,
-                own,
+                own = local_percent,
                 "another manager uses a different time scale: start all agents with the same SKEP_TIME_SCALE, or \
                  needless leader elections will occur"
             );
@@ -101,12 +101,12 @@ impl PeerLiveness {
     fn record_no_response(&self, member: RaftId, addr: &str, status: &Status) {
         let refusal = crate::transport::refusal_reason(status).map(|reason| (self.clock.instant(), reason));
         // It may come back running an earlier release.
-        let noted = self.with_peer(member, |member| {
+        let already_logged = self.with_peer(member, |member| {
             member.level = 0;
             member.refusal = refusal.or(member.refusal.take());
             std::mem::replace(&mut member.silent, true)
         });
-        if !noted {
+        if !already_logged {
             tracing::warn!(addr, reason = crate::transport::describe_status(status), "a manager does not answer");
         }
     }
@@ -117,10 +117,10 @@ impl PeerLiveness {
         (self.clock.instant().saturating_duration_since(time) < self.timing.leader_wait_timeout()).then_some(reason)
     }
 
-    /// Whether `member` has answered within `limit`.
+    /// Whether `member` has responded within `limit`.
     pub(super) fn responded_within(&self, member: RaftId, limit: Duration) -> bool {
-        let answered = self.with_peer(member, |member| member.answered);
-        answered.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
+        let last_response = self.with_peer(member, |member| member.last_response);
+        last_response.is_some_and(|at| self.clock.instant().saturating_duration_since(at) < limit)
     }
 
     /// The state schema version that `member` supports.
@@ -129,18 +129,18 @@ impl PeerLiveness {
     }
 }
 
-/// Makes a connection for each member.
+/// Creates a connection for each member.
 #[derive(Debug, Clone)]
 pub(super) struct Network {
     peers: Arc<Peers>,
-    heard: PeerLiveness,
+    liveness: PeerLiveness,
     tip: watch::Receiver<LogProgress>,
 }
 
 impl Network {
-    /// Uses the connections in `peers` and records responses in `heard`. `tip` reports the local log's progress.
-    pub(super) fn new(peers: Arc<Peers>, heard: PeerLiveness, tip: watch::Receiver<LogProgress>) -> Self {
-        Self { peers, heard, tip }
+    /// Uses the connections in `peers` and records responses in `liveness`. `tip` reports the local log's progress.
+    pub(super) fn new(peers: Arc<Peers>, liveness: PeerLiveness, tip: watch::Receiver<LogProgress>) -> Self {
+        Self { peers, liveness, tip }
     }
 }
 
@@ -148,8 +148,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: RaftId, node: &Node) -> Connection {
-        let Self { peers, heard, tip } = self.clone();
-        let line = Arc::new(PeerClient { peers, heard, target, addr: node.addr.clone() });
+        let Self { peers, liveness, tip } = self.clone();
+        let line = Arc::new(PeerClient { peers, liveness, target, addr: node.addr.clone() });
         Connection { line, tip, delivery: None, has_delivered: false, is_spare: false, confirmed: None }
     }
 }
@@ -158,7 +158,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 #[derive(Debug)]
 struct PeerClient {
     peers: Arc<Peers>,
-    heard: PeerLiveness,
+    liveness: PeerLiveness,
     target: RaftId,
     addr: String,
 }
@@ -186,8 +186,8 @@ struct InFlightAppend {
     after: Option<LogId<RaftId>>,
     last: LogId<RaftId>,
     /// The connection used for heartbeats while the entries are in flight.
-    beside: ConnectionKind,
-    answer: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
+    heartbeat_connection: ConnectionKind,
+    response: Shared<BoxFuture<'static, Result<Vec<u8>, Status>>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -204,9 +204,9 @@ enum Method {
 /// A member's response to [`PreVote`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PreVoteResponse {
-    /// It would vote for this one.
+    /// The member would vote for the candidate.
     Yes,
-    /// It would not.
+    /// The member would not vote for the candidate.
     No,
     /// The member is the leader.
     Leads,
@@ -237,13 +237,13 @@ impl PeerClient {
                 Method::Snapshot => client.install_snapshot(request).await,
             }
         };
-        let answer = self.heard.clock.timeout(limit, call).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-        match &answer {
-            Ok(answer) => self.heard.record_response(self.target, &self.addr, answer.get_ref()),
-            Err(status) => self.heard.record_no_response(self.target, &self.addr, status),
+        let response = self.liveness.clock.timeout(limit, call).await;
+        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        match &response {
+            Ok(response) => self.liveness.record_response(self.target, &self.addr, response.get_ref()),
+            Err(status) => self.liveness.record_no_response(self.target, &self.addr, status),
         }
-        Ok(answer?.into_inner().payload)
+        Ok(response?.into_inner().payload)
     }
 
     async fn send_rpc<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
@@ -258,7 +258,7 @@ impl PeerClient {
     /// Sends the message without its entries, as a heartbeat.
     async fn send_heartbeat(&self, rpc: &AppendEntriesRequest<TypeConfig>, lane: ConnectionKind) -> AppendResult {
         let empty = AppendEntriesRequest::<TypeConfig> { entries: Vec::new(), ..*rpc };
-        self.send_rpc(Method::Append(lane), &empty, self.heard.timing.follower_response_timeout()).await
+        self.send_rpc(Method::Append(lane), &empty, self.liveness.timing.follower_response_timeout()).await
     }
 
     /// Sends a heartbeat after a delay: openraft sends none while entries are in flight.
@@ -267,12 +267,12 @@ impl PeerClient {
         rpc: &AppendEntriesRequest<TypeConfig>,
         lane: ConnectionKind,
     ) -> AppendResult {
-        self.heard.clock.sleep(self.heard.timing.heartbeat_interval() / 2).await;
+        self.liveness.clock.sleep(self.liveness.timing.heartbeat_interval() / 2).await;
         self.send_heartbeat(rpc, lane).await
     }
 
     fn encode_request(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
-        Codec::for_schema_version(self.heard.supported_schema_version(self.target))
+        Codec::for_schema_version(self.liveness.supported_schema_version(self.target))
             .encode(rpc)
             .map_err(|error| NetworkError::new(&error))
     }
@@ -280,13 +280,13 @@ impl PeerClient {
     #[allow(clippy::result_large_err, reason = "it is openraft's")]
     fn decode_response<A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
         &self,
-        answer: Result<Vec<u8>, Status>,
+        response: Result<Vec<u8>, Status>,
     ) -> Result<A, RPCError<RaftId, Node, RaftError<RaftId, E>>> {
-        let answer = answer.map_err(|status| to_rpc_error(&status))?;
+        let response = response.map_err(|status| to_rpc_error(&status))?;
         let result: Result<A, RaftError<RaftId, E>> =
-            serde_json::from_slice(&answer).map_err(|error| NetworkError::new(&error))?;
+            serde_json::from_slice(&response).map_err(|error| NetworkError::new(&error))?;
         result.map_err(|error| match error {
-            // Its raft has stopped.
+            // The remote member's Raft has stopped.
             RaftError::Fatal(fatal) => Unreachable::new(&fatal).into(),
             error => RemoteError::new(self.target, error).into(),
         })
@@ -298,43 +298,49 @@ impl Connection {
     async fn send_entries(&mut self, rpc: &AppendEntriesRequest<TypeConfig>, last: LogId<RaftId>) -> AppendResult {
         // A member with a backlog would fall further behind if delayed.
         if std::mem::take(&mut self.is_spare) && Some(last) >= self.tip.borrow().appended {
-            self.line.heard.clock.sleep(NON_QUORUM_BATCH_DELAY).await;
+            self.line.liveness.clock.sleep(NON_QUORUM_BATCH_DELAY).await;
         }
-        let begun = self.delivery.take().filter(|begun| begun.after == rpc.prev_log_id && begun.last <= last);
-        let is_resumed = begun.is_some();
-        let delivery = match begun {
-            Some(begun) => begun,
+        let in_flight =
+            self.delivery.take().filter(|in_flight| in_flight.after == rpc.prev_log_id && in_flight.last <= last);
+        let is_resumed = in_flight.is_some();
+        let delivery = match in_flight {
+            Some(in_flight) => in_flight,
             None => {
                 let (line, payload) = (self.line.clone(), self.line.encode_request(rpc)?);
-                let limit = line.heard.timing.transfer_timeout(payload.len());
-                let beside =
+                let limit = line.liveness.timing.transfer_timeout(payload.len());
+                let heartbeat_connection =
                     if payload.len() > LARGE_BYTES { ConnectionKind::Heartbeats } else { ConnectionKind::Calls };
-                let answer =
+                let response =
                     async move { line.send_raw_request(Method::Append(ConnectionKind::Calls), payload, limit).await };
-                InFlightAppend { after: rpc.prev_log_id, last, beside, answer: answer.boxed().shared() }
+                InFlightAppend {
+                    after: rpc.prev_log_id,
+                    last,
+                    heartbeat_connection,
+                    response: response.boxed().shared(),
+                }
             }
         };
         self.delivery = Some(delivery.clone());
-        // Cancel safe: the entries stay on their way, and a heartbeat may be lost.
-        let (answer, reached) = tokio::select! {
+        // Cancel safe: the entries stay in flight, and losing a heartbeat is harmless.
+        let (response, reached) = tokio::select! {
             biased;
-            answer = delivery.answer => {
-                let answer = match self.line.decode_response(answer).inspect_err(|_| self.delivery = None)? {
-                    // openraft would take it that the member follows now, however long ago it has said so.
+            response = delivery.response => {
+                let response = match self.line.decode_response(response).inspect_err(|_| self.delivery = None)? {
+                    // Confirm with a fresh heartbeat: openraft would take an old response as proof that the member still follows.
                     AppendEntriesResponse::Success if is_resumed => self.line.send_heartbeat(rpc, ConnectionKind::Calls).await?,
-                    answer => answer,
+                    response => response,
                 };
                 self.delivery = None;
-                (answer, Some(delivery.last))
+                (response, Some(delivery.last))
             }
             // openraft accepts no progress report for a member with an empty log.
-            answer = self.line.send_delayed_heartbeat(rpc, delivery.beside), if rpc.prev_log_id.is_some() => (answer?, rpc.prev_log_id),
+            response = self.line.send_delayed_heartbeat(rpc, delivery.heartbeat_connection), if rpc.prev_log_id.is_some() => (response?, rpc.prev_log_id),
         };
-        Ok(match answer {
+        Ok(match response {
             AppendEntriesResponse::Success if reached < Some(last) => AppendEntriesResponse::PartialSuccess(reached),
-            answer => {
+            response => {
                 self.delivery = None;
-                answer
+                response
             }
         })
     }
@@ -346,15 +352,15 @@ impl Connection {
             return false;
         }
         let next = self.tip.wait_for(|tip| tip.appended > rpc.prev_log_id);
-        self.line.heard.clock.timeout(COMMIT_PIGGYBACK_DELAY, next).await.is_ok_and(|next| next.is_ok())
+        self.line.liveness.clock.timeout(COMMIT_PIGGYBACK_DELAY, next).await.is_ok_and(|next| next.is_ok())
     }
 
-    /// Asks whether the member would vote for this one.
-    pub(super) async fn request_pre_vote(&self, question: PreVote, limit: Duration) -> PreVoteResponse {
-        let Ok(payload) = serde_json::to_vec(&question) else { return PreVoteResponse::Silent };
+    /// Asks whether the member would vote for this node.
+    pub(super) async fn request_pre_vote(&self, request: PreVote, limit: Duration) -> PreVoteResponse {
+        let Ok(payload) = serde_json::to_vec(&request) else { return PreVoteResponse::Silent };
         match self.line.send_raw_request(Method::PreVote, payload, limit).await {
-            Ok(answer) => serde_json::from_slice(&answer).unwrap_or(PreVoteResponse::No),
-            // A release that does not know the question votes without having been asked.
+            Ok(response) => serde_json::from_slice(&response).unwrap_or(PreVoteResponse::No),
+            // A release without pre-vote support counts as a yes.
             Err(status) if status.code() == Code::Unimplemented => PreVoteResponse::Yes,
             Err(status) if status.code() == Code::Unavailable => PreVoteResponse::Gone,
             Err(_) => PreVoteResponse::Silent,
@@ -375,19 +381,19 @@ fn to_rpc_error<E: std::error::Error>(status: &Status) -> RPCError<RaftId, Node,
 impl RaftNetwork<TypeConfig> for Connection {
     async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> AppendResult {
         if self.can_skip_commit_notification(&rpc).await {
-            // To raft it is lost, as any message may be.
+            // Raft treats the skipped message as lost, which it tolerates.
             return Err(NetworkError::new(&Superseded).into());
         }
         let synced = self.tip.wait_for(|tip| tip.has_synced(rpc.leader_commit)).await.map(drop);
         synced.map_err(|error| Unreachable::new(&error))?;
         let last = rpc.entries.last().map(|entry| entry.log_id);
-        let answer = match last {
+        let response = match last {
             Some(last) => self.send_entries(&rpc, last).await,
             None => self.line.send_rpc(Method::Append(ConnectionKind::Calls), &rpc, option.hard_ttl()).await,
         };
-        self.has_delivered = last.is_some() && matches!(answer, Ok(AppendEntriesResponse::Success));
+        self.has_delivered = last.is_some() && matches!(response, Ok(AppendEntriesResponse::Success));
         self.is_spare = self.has_delivered && last <= self.tip.borrow().accepted;
-        match &answer {
+        match &response {
             Ok(AppendEntriesResponse::Success) => self.confirmed = last.or(rpc.prev_log_id),
             Ok(AppendEntriesResponse::Conflict) if rpc.prev_log_id <= self.confirmed => {
                 self.confirmed = None;
@@ -399,7 +405,7 @@ impl RaftNetwork<TypeConfig> for Connection {
             }
             _ => {}
         }
-        answer
+        response
     }
 
     async fn install_snapshot(
@@ -430,15 +436,15 @@ mod tests {
     use crate::transport::WireError;
 
     #[test]
-    fn a_manager_with_other_time_limits_is_named_once() {
-        let heard = PeerLiveness::new(Arc::new(SystemClock), Timing::default());
-        let told = [0, 100, 400, 400, 100, 400].map(|percent| heard.is_new_time_scale_mismatch(1, percent));
-        assert_eq!(told, [false, false, true, false, false, true]);
-        assert!(heard.is_new_time_scale_mismatch(2, Timing::scaled(4.0).scale_percent()));
+    fn raft_peer_time_scale_mismatch_is_reported_once() {
+        let liveness = PeerLiveness::new(Arc::new(SystemClock), Timing::default());
+        let reported = [0, 100, 400, 400, 100, 400].map(|percent| liveness.is_new_time_scale_mismatch(1, percent));
+        assert_eq!(reported, [false, false, true, false, false, true]);
+        assert!(liveness.is_new_time_scale_mismatch(2, Timing::scaled(4.0).scale_percent()));
     }
 
     #[test]
-    fn who_refuses_at_once_is_not_asked_again_at_once() {
+    fn immediate_raft_rpc_failure_maps_to_unreachable_for_backoff() {
         for refusal in [Status::cancelled("connection closed"), Status::unavailable("gone"), Status::unknown("reset")] {
             assert!(matches!(to_rpc_error::<RaftError<RaftId>>(&refusal), RPCError::Unreachable(_)), "{refusal}");
         }
@@ -449,8 +455,8 @@ mod tests {
         LogId::new(CommittedLeaderId::new(1, 1), index)
     }
 
-    /// A connection on which whatever is sent fails at once, from a log of five entries.
-    async fn to_nobody() -> (Connection, Arc<ManualClock>, watch::Sender<LogProgress>) {
+    /// A connection on which every send fails immediately, for a log of five entries.
+    async fn unreachable_connection() -> (Connection, Arc<ManualClock>, watch::Sender<LogProgress>) {
         let clock = Arc::new(ManualClock::starting_at(0));
         let tip = watch::Sender::new(LogProgress { appended: Some(id(5)), ..LogProgress::default() });
         let peers = Arc::new(Peers::with_connector(|addr| Err(WireError::Address(addr.to_owned()))));
@@ -458,37 +464,46 @@ mod tests {
         (network.new_client(2, &Node::default()).await, clock, tip)
     }
 
-    /// That so many are committed.
-    fn news(index: u64) -> AppendEntriesRequest<TypeConfig> {
+    /// A request that announces `index` as committed.
+    fn append_request(index: u64) -> AppendEntriesRequest<TypeConfig> {
         let last = Some(id(index));
         AppendEntriesRequest { vote: Vote::default(), prev_log_id: last, entries: vec![], leader_commit: last }
     }
 
     #[tokio::test]
-    async fn nobody_hears_of_a_commit_before_the_leaders_disk_has_it() {
-        let (mut connection, _, tip) = to_nobody().await;
+    async fn raft_commit_is_not_announced_before_leader_log_is_synced() {
+        let (mut connection, _, tip) = unreachable_connection().await;
         tip.send_modify(|tip| tip.unsynced = Some(5));
-        assert!(connection.append_entries(news(4), RPCOption::new(COMMIT_PIGGYBACK_DELAY)).now_or_never().is_some());
-        let mut telling = pin!(connection.append_entries(news(5), RPCOption::new(COMMIT_PIGGYBACK_DELAY)));
-        assert!(telling.as_mut().now_or_never().is_none());
+        assert!(
+            connection
+                .append_entries(append_request(4), RPCOption::new(COMMIT_PIGGYBACK_DELAY))
+                .now_or_never()
+                .is_some()
+        );
+        let mut append = pin!(connection.append_entries(append_request(5), RPCOption::new(COMMIT_PIGGYBACK_DELAY)));
+        assert!(append.as_mut().now_or_never().is_none());
         tip.send_modify(|tip| tip.unsynced = None);
-        assert!(telling.now_or_never().is_some());
+        assert!(append.now_or_never().is_some());
     }
 
     #[tokio::test]
-    async fn an_answer_of_long_ago_does_not_show_that_a_member_follows() {
-        let (mut connection, ..) = to_nobody().await;
-        let taken = Ok::<_, RaftError<RaftId>>(AppendEntriesResponse::<RaftId>::Success);
-        let answer = std::future::ready(Ok(serde_json::to_vec(&taken).unwrap())).boxed().shared();
-        connection.delivery =
-            Some(InFlightAppend { after: Some(id(3)), last: id(5), beside: ConnectionKind::Calls, answer });
-        connection.send_entries(&news(3), id(5)).await.unwrap_err();
+    async fn stale_append_response_does_not_prove_that_member_still_follows() {
+        let (mut connection, ..) = unreachable_connection().await;
+        let success = Ok::<_, RaftError<RaftId>>(AppendEntriesResponse::<RaftId>::Success);
+        let response = std::future::ready(Ok(serde_json::to_vec(&success).unwrap())).boxed().shared();
+        connection.delivery = Some(InFlightAppend {
+            after: Some(id(3)),
+            last: id(5),
+            heartbeat_connection: ConnectionKind::Calls,
+            response,
+        });
+        connection.send_entries(&append_request(3), id(5)).await.unwrap_err();
         assert!(connection.delivery.is_some(), "the entries would be sent again");
     }
 
     #[tokio::test]
-    async fn a_spare_member_waits_for_more_entries_unless_there_are_some() {
-        let ((mut connection, ..), rpc) = (to_nobody().await, news(3));
+    async fn append_to_spare_raft_member_is_delayed_unless_more_entries_are_queued() {
+        let ((mut connection, ..), rpc) = (unreachable_connection().await, append_request(3));
         for (is_spare, last, waits) in [(true, 5, true), (true, 4, false), (false, 5, false)] {
             connection.is_spare = is_spare;
             assert_eq!(connection.send_entries(&rpc, id(last)).now_or_never().is_none(), waits);
@@ -496,16 +511,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_news_of_a_commit_waits_for_the_next_entry_and_not_for_long() {
-        let ((mut connection, clock, tip), news) = (to_nobody().await, news(5));
+    async fn only_raft_commit_notification_waits_briefly_for_next_entry() {
+        let ((mut connection, clock, tip), notification) = (unreachable_connection().await, append_request(5));
         assert_eq!(
-            connection.can_skip_commit_notification(&news).now_or_never(),
+            connection.can_skip_commit_notification(&notification).now_or_never(),
             Some(false),
             "a heartbeat, or a reader's question"
         );
         for is_followed in [false, true] {
             connection.has_delivered = true;
-            let mut waiting = pin!(connection.can_skip_commit_notification(&news));
+            let mut waiting = pin!(connection.can_skip_commit_notification(&notification));
             assert_eq!(waiting.as_mut().now_or_never(), None);
             match is_followed {
                 true => tip.send_modify(|tip| tip.appended = Some(id(6))),
@@ -513,6 +528,10 @@ mod tests {
             }
             assert_eq!(waiting.now_or_never(), Some(is_followed));
         }
-        assert_eq!(connection.can_skip_commit_notification(&news).now_or_never(), Some(false), "never twice in a row");
+        assert_eq!(
+            connection.can_skip_commit_notification(&notification).now_or_never(),
+            Some(false),
+            "never twice in a row"
+        );
     }
 }

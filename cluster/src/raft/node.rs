@@ -49,7 +49,7 @@ const TIMED_OUT_PROPOSALS_MAX: usize = 16;
 /// Minimum interval between reads of openraft's metrics, which change several times per entry.
 const METRICS_MIN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a member needs to run.
+/// The settings and dependencies of a Raft member.
 #[derive(Debug, Clone)]
 pub(crate) struct RaftSettings {
     /// `ROOT/swarm/raft`; created if missing.
@@ -60,14 +60,14 @@ pub(crate) struct RaftSettings {
     pub key: Arc<DiskKey>,
     /// This node.
     pub node_id: String,
-    /// HOST:PORT at which the other managers reach it.
+    /// `HOST:PORT` at which the other managers reach this node.
     pub addr: String,
     /// Connections to the other managers.
     pub peers: Arc<Peers>,
     /// Time limits.
     pub timing: Timing,
     /// The clock and random number generator.
-    pub surroundings: AgentEnv,
+    pub env: AgentEnv,
     /// Entries between two snapshots, until the swarm's own setting is known.
     pub snapshot_interval: u64,
 }
@@ -81,7 +81,7 @@ pub(crate) struct Member {
     pub node_id: String,
     /// HOST:PORT.
     pub addr: String,
-    /// It votes (it has caught up).
+    /// Whether the member has caught up and votes.
     pub voter: bool,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct Leadership {
     pub term: u64,
     /// The leader; `None` during elections and without a quorum.
     pub leader: Option<Member>,
-    /// openraft has stopped: a disk that cannot be written, most likely.
+    /// Why openraft has stopped, most likely an unwritable disk.
     pub failed: Option<String>,
 }
 
@@ -109,12 +109,12 @@ pub(crate) struct RaftNode {
     pristine: bool,
     log: Log,
     snapshots: Arc<SnapshotFile>,
-    pub(super) room: DiskSpace,
+    pub(super) disk_space: DiskSpace,
     /// Total bytes of in-flight transactions.
     submitted: Arc<AtomicUsize>,
     /// Timed-out proposals, newest first.
-    late: Mutex<Vec<Proposal>>,
-    pub(super) heard: PeerLiveness,
+    timed_out: Mutex<Vec<Proposal>>,
+    pub(super) liveness: PeerLiveness,
     views: watch::Receiver<Arc<View>>,
     leadership: watch::Receiver<Leadership>,
     pub(super) elections: Elections,
@@ -139,22 +139,22 @@ impl RaftNode {
         files.make_directory(&dir).map_err(file_error("create", &dir))?;
         let log = dir.join("log");
         let has_log = files.list(&dir).map_err(file_error("list", &dir))?.contains(&log);
-        let id = load_or_create_member_id(files.as_ref(), &dir.join("id"), has_log, &settings.surroundings)?;
-        let clock = settings.surroundings.clock.clone();
-        let room = DiskSpace::new(files.clone(), clock.clone());
+        let id = load_or_create_member_id(files.as_ref(), &dir.join("id"), has_log, &settings.env)?;
+        let clock = settings.env.clock.clone();
+        let disk_space = DiskSpace::new(files.clone(), clock.clone());
         let agreed = AgreedSchemaVersion::default();
-        let log = Log::open(&log, settings.key.clone(), room.clone(), agreed.clone())?;
+        let log = Log::open(&log, settings.key.clone(), disk_space.clone(), agreed.clone())?;
         let pristine = log.was_never_written();
         let path = dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.with_snapshot(&snapshot).with_member_id(id);
-        let mut machine = StateMachine::new(snapshot, &path, room.clone(), agreed)?.with_member_id(id);
-        force_reelection(id, log.clone(), &mut machine).await?;
-        let (views, kept) = (machine.watch_views(), machine.snapshot_file());
-        let heard = PeerLiveness::new(clock.clone(), settings.timing);
-        let network = Network::new(settings.peers.clone(), heard.clone(), log.watch_progress());
+        let mut state_machine = StateMachine::new(snapshot, &path, disk_space.clone(), agreed)?.with_member_id(id);
+        force_reelection(id, log.clone(), &mut state_machine).await?;
+        let (views, snapshot_store) = (state_machine.watch_views(), state_machine.snapshot_file());
+        let liveness = PeerLiveness::new(clock.clone(), settings.timing);
+        let network = Network::new(settings.peers.clone(), liveness.clone(), log.watch_progress());
         let config = Arc::new(openraft_config(&settings)?);
-        let raft = Raft::new(id, config, network.clone(), log.clone(), machine).await;
+        let raft = Raft::new(id, config, network.clone(), log.clone(), state_machine).await;
         let raft = raft.map_err(|error| RaftError::Core(error.to_string()))?;
         let (sender, leadership) = watch::channel(Leadership::default());
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
@@ -176,7 +176,7 @@ impl RaftNode {
             leadership: leadership.clone(),
             handing_over: handing_over.subscribe(),
             timing: settings.timing,
-            surroundings: settings.surroundings.clone(),
+            env: settings.env.clone(),
         };
         #[expect(clippy::disallowed_methods, reason = "the handle is stored in `helpers` and aborted on shutdown")]
         let elector = tokio::spawn(elections.clone().run_election_timer());
@@ -188,11 +188,11 @@ impl RaftNode {
             handing_over,
             pristine,
             log,
-            snapshots: kept,
-            room,
+            snapshots: snapshot_store,
+            disk_space,
             submitted: Arc::default(),
-            late: Mutex::default(),
-            heard,
+            timed_out: Mutex::default(),
+            liveness,
             views,
             leadership,
             elections,
@@ -205,7 +205,7 @@ impl RaftNode {
         self.id
     }
 
-    /// Whether the log was empty at the start: it was never part of a swarm, or has lost its disk.
+    /// Whether the log was empty at startup: this member was never part of a swarm, or has lost its disk.
     pub(crate) fn started_with_empty_log(&self) -> bool {
         self.pristine
     }
@@ -231,7 +231,7 @@ impl RaftNode {
         }
     }
 
-    /// The service that takes the other members' messages.
+    /// The gRPC service that receives the other members' messages.
     pub(crate) fn grpc_service(&self) -> RaftService {
         RaftService::new(self.raft.clone(), self.id, self.elections.clone())
     }
@@ -265,7 +265,7 @@ impl RaftNode {
 
     /// Whether a member has responded within `limit`. Always true for this member itself.
     pub(crate) fn has_member_responded_within(&self, member: RaftId, limit: Duration) -> bool {
-        member == self.id || self.heard.responded_within(member, limit)
+        member == self.id || self.liveness.responded_within(member, limit)
     }
 
     /// Whether this member believes that it is the leader: a majority has responded recently and no handover is in
@@ -289,11 +289,11 @@ impl RaftNode {
     /// If another member leads, or no majority answers.
     pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
         self.wait_for_leadership_transfer().await?;
-        let asking = async {
+        let confirm = async {
             loop {
                 let refused = match self.raft.ensure_linearizable().await {
                     Ok(_) => return Ok(()),
-                    // A follower whose disk or processor is busy answers the next time.
+                    // Retry: a follower with a busy disk or CPU may respond next time.
                     Err(CoreError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => None,
                     Err(CoreError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
                         Some(ProposeError::NotLeader { leader: forward.leader_node.map(|node| node.addr) })
@@ -303,27 +303,27 @@ impl RaftNode {
                 if let Some(refused) = refused {
                     return Err(refused);
                 }
-                self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(50)).await;
+                self.settings.env.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
         };
-        self.with_timeout(self.settings.timing.proposal_timeout(), asking).await.unwrap_or(Err(ProposeError::NoQuorum))
+        self.with_timeout(self.settings.timing.proposal_timeout(), confirm).await.unwrap_or(Err(ProposeError::NoQuorum))
     }
 
     /// Waits until any leadership transfer has completed or this member has resumed as leader.
     async fn wait_for_leadership_transfer(&self) -> Result<(), ProposeError> {
         let mut handing_over = self.handing_over.subscribe();
-        let over = self
+        let finished = self
             .with_timeout(self.settings.timing.leader_wait_timeout(), handing_over.wait_for(|now| !now))
             .await
             .is_ok();
-        if over { Ok(()) } else { Err(ProposeError::NoQuorum) }
+        if finished { Ok(()) } else { Err(ProposeError::NoQuorum) }
     }
 
     /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
     pub(crate) async fn wait_for_voters(&self) {
         let met = async {
             while self.members().iter().any(|member| member.voter && !self.is_member_reachable(member.raft_id)) {
-                self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(50)).await;
+                self.settings.env.clock.sleep(self.settings.timing.scaled_millis(50)).await;
             }
         };
         // A voter that is silent this long counts as unreachable.
@@ -332,13 +332,13 @@ impl RaftNode {
 
     /// Runs `work` with a timeout of `limit`.
     pub(super) async fn with_timeout<W: Future>(&self, limit: Duration, work: W) -> Result<W::Output, Elapsed> {
-        self.settings.surroundings.clock.timeout(limit, work).await
+        self.settings.env.clock.timeout(limit, work).await
     }
 
     /// Stops the Raft member and keeps its files.
     pub(crate) async fn shutdown(&self) {
         // Ends all waits for disk space.
-        self.room.cancel_space_waits();
+        self.disk_space.cancel_space_waits();
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "raft did not stop cleanly");
         }
@@ -359,21 +359,23 @@ impl RaftNode {
         }
     }
 
-    /// Bytes of the entries that its log keeps.
+    /// The total size of the entries in the log, in bytes.
     pub(crate) fn log_bytes(&self) -> usize {
         self.log.total_entry_bytes()
     }
 
     /// Describes why this manager cannot write.
     pub(crate) fn storage_error(&self) -> Option<String> {
-        self.room.disk_full_error().or_else(|| self.room.stalled_write_error(self.settings.timing.proposal_timeout()))
+        self.disk_space
+            .disk_full_error()
+            .or_else(|| self.disk_space.stalled_write_error(self.settings.timing.proposal_timeout()))
     }
 
     /// The error message for users while Raft has stopped here or is blocked on its disk, and so cannot learn of a new
     /// leader.
     pub(crate) fn unavailable_reason(&self) -> Option<String> {
         let failed = self.leadership.borrow().failed.clone();
-        let reason = failed.or_else(|| self.room.stalled_write_error(self.settings.timing.proposal_timeout()))?;
+        let reason = failed.or_else(|| self.disk_space.stalled_write_error(self.settings.timing.proposal_timeout()))?;
         Some(format!(
             "The manager at {} does not work: {reason}. Fix that, or use another manager. A change that was under \
              way may still be made.",
@@ -383,8 +385,8 @@ impl RaftNode {
 
     /// Checks whether a full disk has free space again.
     pub(crate) async fn recheck_disk_space(&self) {
-        if self.room.disk_full_error().is_some() {
-            // What it finds is noted.
+        if self.disk_space.disk_full_error().is_some() {
+            // The call records its result in `disk_space`.
             let _ = self.reserve_log_space(0).await;
         }
     }
@@ -394,26 +396,26 @@ impl RaftNode {
         let Ok(outcome) = self.with_timeout(self.settings.timing.proposal_timeout(), &mut proposal.written).await
         else {
             if !proposal.transaction.request_id.is_empty() {
-                let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
-                late.insert(0, proposal);
-                late.truncate(TIMED_OUT_PROPOSALS_MAX);
+                let mut timed_out = self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
+                timed_out.insert(0, proposal);
+                timed_out.truncate(TIMED_OUT_PROPOSALS_MAX);
             }
             return Err(ProposeError::NoQuorum);
         };
-        let AgentEnv { clock, measures, .. } = &self.settings.surroundings;
-        outcome.inspect(|_| measures.record_commit_latency(clock.instant().saturating_duration_since(proposal.begun)))
+        let AgentEnv { clock, measures: metrics, .. } = &self.settings.env;
+        outcome.inspect(|_| metrics.record_commit_latency(clock.instant().saturating_duration_since(proposal.started)))
     }
 
     /// Takes the same transaction if it timed out in this term. A duplicate behind it would take even longer and delay
     /// all others.
     fn take_timed_out_proposal(&self, term: u64, transaction: &StoreTransaction) -> Option<Proposal> {
-        let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
-        late.retain(|earlier| earlier.term == term);
-        let place = late.iter_mut().position(|earlier| {
+        let mut timed_out = self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
+        timed_out.retain(|earlier| earlier.term == term);
+        let index = timed_out.iter_mut().position(|earlier| {
             earlier.transaction.time_ns = transaction.time_ns;
             earlier.transaction == *transaction
         })?;
-        Some(late.remove(place))
+        Some(timed_out.remove(index))
     }
 
     async fn reserve_log_space(&self, bytes: usize) -> Result<(), ProposeError> {
@@ -463,11 +465,11 @@ impl Store for RaftNode {
         let mut transaction = downgrade_for_managers(&self.view(), transaction)?;
         if transaction.actions.is_empty() && !is_empty {
             // The caller will retry, so slow it down.
-            self.settings.surroundings.clock.sleep(self.settings.timing.scaled_millis(500)).await;
+            self.settings.env.clock.sleep(self.settings.timing.scaled_millis(500)).await;
             return Ok(self.view().version());
         }
         let term = self.leadership.borrow().term;
-        transaction.time_ns = self.settings.surroundings.clock.now_ns();
+        transaction.time_ns = self.settings.env.clock.now_ns();
         if let Some(earlier) = self.take_timed_out_proposal(term, &transaction) {
             return self.await_proposal(earlier).await;
         }
@@ -475,16 +477,16 @@ impl Store for RaftNode {
         if encoded.len() > TRANSACTION_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
-        // There is room for all that are on their way, and always for what a leader begins with.
+        // Reserve space for all in-flight proposals. The empty proposal with which a leader starts is always allowed.
         let submitted = InFlightBytes::new(&self.submitted, encoded.len());
         if !is_empty {
-            // Where the disk hangs, raft is to wait for it, too: then another is elected.
+            // If the disk hangs, let Raft block on it too, so that another leader is elected.
             self.with_timeout(self.settings.timing.proposal_timeout(), self.reserve_log_space(submitted.together))
                 .await
                 .unwrap_or(Ok(()))?;
         }
         let written = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded.into())));
-        let proposal = Proposal { term, transaction, begun: self.settings.surroundings.clock.instant(), written };
+        let proposal = Proposal { term, transaction, started: self.settings.env.clock.instant(), written };
         crate::liveness::waiting("a majority of the managers", self.await_proposal(proposal)).await
     }
 }
@@ -506,7 +508,7 @@ async fn commit_transaction(raft: Raft<TypeConfig>, transaction: Transaction) ->
 struct Proposal {
     term: u64,
     transaction: StoreTransaction,
-    begun: Instant,
+    started: Instant,
     written: BoxFuture<'static, Result<u64, ProposeError>>,
 }
 
@@ -533,10 +535,10 @@ impl Drop for InFlightBytes {
 /// openraft lets a restarted leader continue in its term. If its files lack entries that it has sent, it reuses their
 /// indexes, and followers mistake the new entries for those they have. So it must be re-elected, unless it is the only
 /// member.
-async fn force_reelection(id: RaftId, mut log: Log, machine: &mut StateMachine) -> Result<(), RaftError> {
-    let known = StorageHelper::<TypeConfig, _, _>::new(&mut log, machine).get_membership().await;
-    let known = known.map_err(|error| RaftError::Core(error.to_string()))?;
-    if known.effective().nodes().any(|(member, _)| *member != id) {
+async fn force_reelection(id: RaftId, mut log: Log, state_machine: &mut StateMachine) -> Result<(), RaftError> {
+    let stored = StorageHelper::<TypeConfig, _, _>::new(&mut log, state_machine).get_membership().await;
+    let stored = stored.map_err(|error| RaftError::Core(error.to_string()))?;
+    if stored.effective().nodes().any(|(member, _)| *member != id) {
         log.clear_own_leadership(id);
     }
     Ok(())
@@ -547,7 +549,7 @@ fn openraft_config(settings: &RaftSettings) -> Result<Config, RaftError> {
     let timing = settings.timing;
     let config = Config {
         cluster_name: "skep".into(),
-        // What openraft calls by these names are its limits for answers. Heartbeats and elections are ours.
+        // These openraft settings serve only as response timeouts: skep runs heartbeats and elections itself.
         heartbeat_interval: ms(timing.follower_response_timeout()),
         election_timeout_min: ms(timing.leader_lease_duration()) - 1,
         election_timeout_max: ms(timing.leader_lease_duration()),
@@ -568,7 +570,7 @@ fn load_or_create_member_id(
     files: &dyn FileSystem,
     path: &Path,
     has_log: bool,
-    surroundings: &AgentEnv,
+    env: &AgentEnv,
 ) -> Result<RaftId, RaftError> {
     match files.read(path) {
         Ok(text) => {
@@ -576,7 +578,7 @@ fn load_or_create_member_id(
             id.ok_or_else(|| RaftError::Corrupt { path: path.to_owned(), offset: 0 })
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !has_log => {
-            let id = surroundings.chance.number().max(1);
+            let id = env.chance.number().max(1);
             files.replace(path, id.to_string().as_bytes())?;
             Ok(id)
         }
@@ -607,12 +609,12 @@ async fn track_leadership(
 ) {
     let (mut leader_since, mut reported) = (None, clock.instant());
     loop {
-        let mut seen = metrics.borrow_and_update().clone();
-        // While it waits for its disk, openraft reports nothing, and what it said last grows old.
+        let mut observed = metrics.borrow_and_update().clone();
+        // openraft publishes no metrics while it waits for the disk, so add the age of the last report.
         let age = clock.instant().saturating_duration_since(reported);
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        seen.millis_since_quorum_ack = seen.millis_since_quorum_ack.map(|ms| ms.saturating_add(age));
-        let next = leadership(&seen, &mut leader_since, timing, clock.instant());
+        observed.millis_since_quorum_ack = observed.millis_since_quorum_ack.map(|ms| ms.saturating_add(age));
+        let next = leadership(&observed, &mut leader_since, timing, clock.instant());
         sender.send_if_modified(|current| {
             let changed = *current != next;
             *current = next;
@@ -640,20 +642,20 @@ async fn run_snapshot_loop(
     clock: Arc<dyn Clock>,
 ) {
     let mut metrics = raft.metrics();
-    let (mut cut, mut asked) = (0, None);
+    let (mut cut, mut requested) = (0, None);
     while metrics.changed().await.is_ok() {
         let (applied, snapshot) = {
             let now = metrics.borrow_and_update();
             let index = |id: Option<openraft::LogId<RaftId>>| id.map_or(0, |id| id.index);
             (index(now.last_applied), index(now.snapshot))
         };
-        let behind = applied.saturating_sub(snapshot);
+        let lag = applied.saturating_sub(snapshot);
         let is_large =
             log.total_entry_bytes() > LOG_BYTES_MAX && log.entry_bytes_after_index(snapshot) > LOG_BYTES_MAX / 2;
-        let is_due = behind >= snapshot_interval(&views.borrow(), unset) || is_large;
-        // Once: each time that raft is asked it has something to report, and a full disk may keep it from an end for long.
-        if is_due && asked != Some(snapshot) {
-            asked = Some(snapshot);
+        let is_due = lag >= snapshot_interval(&views.borrow(), unset) || is_large;
+        // Trigger only once: every trigger makes Raft publish metrics, and a full disk may delay the snapshot for a long time.
+        if is_due && requested != Some(snapshot) {
+            requested = Some(snapshot);
             if let Err(error) = raft.trigger().snapshot().await {
                 tracing::warn!(%error, "cannot trigger a raft snapshot");
             }
@@ -681,18 +683,18 @@ fn leadership(
     timing: Timing,
     now: Instant,
 ) -> Leadership {
-    let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
-    let since = if leads { *leader_since.get_or_insert(now) } else { now };
-    if !leads {
+    let is_leader = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
+    let since = if is_leader { *leader_since.get_or_insert(now) } else { now };
+    if !is_leader {
         *leader_since = None;
     }
-    let alone = metrics.membership_config.membership().voter_ids().count() == 1;
+    let is_sole_voter = metrics.membership_config.membership().voter_ids().count() == 1;
     let lost = u64::try_from(timing.quorum_loss_timeout().as_millis()).unwrap_or(u64::MAX);
-    let answered = match metrics.millis_since_quorum_ack {
+    let has_quorum_ack = match metrics.millis_since_quorum_ack {
         Some(ms) => ms < lost,
         None => now.saturating_duration_since(since) < timing.quorum_loss_timeout(),
     };
-    let leading = leads && (alone || answered);
+    let leading = is_leader && (is_sole_voter || has_quorum_ack);
     let leader = metrics.current_leader.filter(|id| *id != metrics.id || leading);
     Leadership {
         leading,

@@ -32,26 +32,26 @@ struct TestMember {
     node: Arc<RaftNode>,
     served: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
     stop: CancellationToken,
-    /// While it is set, this member answers heartbeats, and takes no entries.
+    /// While set, this member responds to heartbeats but accepts no entries.
     takes_nothing: Arc<AtomicBool>,
-    /// While it is set, this member hears of no leader and of no candidate.
+    /// While set, this member receives no messages from leaders or candidates.
     is_cut_off: Arc<AtomicBool>,
-    /// While it is set, entries take longer to this member than a leader may go without an answer.
+    /// While set, entries take longer to reach this member than a leader may go without a response.
     is_far: Arc<AtomicBool>,
 }
 
-/// The member's service, which can be told to take no entries, or nothing at all.
+/// Wraps the member's service, to block entries or all messages on demand.
 struct Choosy {
     inner: RaftService,
     takes_nothing: Arc<AtomicBool>,
     is_cut_off: Arc<AtomicBool>,
     is_far: Arc<AtomicBool>,
-    /// Where the connection comes from that slow entries fill: nothing overtakes them there.
+    /// The source address of the connection that slow entries congest; no message overtakes them on it.
     filled: watch::Sender<Option<std::net::SocketAddr>>,
 }
 
 impl Choosy {
-    fn hear(&self) -> Result<(), Status> {
+    fn check_reachable(&self) -> Result<(), Status> {
         if self.is_cut_off.load(Ordering::Relaxed) { Err(Status::deadline_exceeded("cut off")) } else { Ok(()) }
     }
 }
@@ -59,7 +59,7 @@ impl Choosy {
 #[tonic::async_trait]
 impl Rpc for Choosy {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.hear()?;
+        self.check_reachable()?;
         let message: AppendEntriesRequest<TypeConfig> = codec::decode(&request.get_ref().payload).unwrap();
         if self.takes_nothing.load(Ordering::Relaxed) && !message.entries.is_empty() {
             return Err(Status::unavailable("not now"));
@@ -76,12 +76,12 @@ impl Rpc for Choosy {
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.hear()?;
+        self.check_reachable()?;
         self.inner.vote(request).await
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.hear()?;
+        self.check_reachable()?;
         self.inner.pre_vote(request).await
     }
 
@@ -106,7 +106,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         addr: listener.local_addr().unwrap().to_string(),
         peers: Arc::new(Peers::new(tls.clone(), Timing::default(), AgentEnv::system().clock)),
         timing: Timing::default(),
-        surroundings: AgentEnv::system(),
+        env: AgentEnv::system(),
         snapshot_interval: 20,
     })
     .await
@@ -138,7 +138,7 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
 }
 
 impl TestMember {
-    async fn leads(&self) {
+    async fn wait_for_leadership(&self) {
         let mut leadership = self.node.leadership();
         tokio::time::timeout(LIMIT, leadership.wait_for(|now| now.leading)).await.unwrap().unwrap();
     }
@@ -158,12 +158,12 @@ impl TestMember {
     async fn stop(self) {
         self.stop.cancel();
         self.node.shutdown().await;
-        // Its address is free from here on.
+        // Once the server has exited, its address is free.
         tokio::time::timeout(LIMIT, self.served).await.unwrap().unwrap().unwrap();
     }
 }
 
-/// A member on `files` that nobody reaches.
+/// A member on `files` that no other member can reach.
 async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
     let node = RaftNode::start(RaftSettings {
         dir: "/raft".into(),
@@ -173,7 +173,7 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
         addr: "10.0.0.1:2377".into(),
         peers: Arc::new(Peers::with_connector(|addr| Err(crate::transport::WireError::Address(addr.into())))),
         timing: Timing::default(),
-        surroundings: AgentEnv::system(),
+        env: AgentEnv::system(),
         snapshot_interval: 20,
     });
     let node = node.await.unwrap();
@@ -183,7 +183,7 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_takes_its_time_is_asked_for_once() {
+async fn slow_raft_snapshot_is_triggered_only_once() {
     let clock = AgentEnv::system().clock;
     let disk = Disk::new(Arc::new(SeededRng::new(1)), clock);
     let node = lonely(Arc::new(disk.mounted(CancellationToken::new(), TaskTracker::new()))).await;
@@ -192,7 +192,7 @@ async fn a_snapshot_that_takes_its_time_is_asked_for_once() {
     while !is_due(&metrics.borrow_and_update()) {
         node.propose(Vec::new()).await.unwrap();
     }
-    // No time passes, so that it is never written.
+    // No time passes, so the snapshot is never written.
     let mut reports = 0;
     for _ in 0..1000 {
         tokio::task::yield_now().await;
@@ -220,8 +220,7 @@ async fn a_write_error_is_reported_as_a_stop_only_if_raft_stops() {
 }
 
 async fn listener() -> TcpListener {
-    // An address of its own: a member that comes back finds its port again, which on 127.0.0.1 may have become that of
-    // somebody's outgoing connection.
+    // A unique address lets a restarted member rebind its port; on 127.0.0.1, an outgoing connection may have taken the port.
     static MEMBERS: AtomicU32 = AtomicU32::new(1);
     let number = MEMBERS.fetch_add(1, Ordering::Relaxed);
     let [.., high, low] = number.to_be_bytes();
@@ -230,13 +229,13 @@ async fn listener() -> TcpListener {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
+async fn late_raft_member_catches_up_by_snapshot_and_becomes_leader() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     assert!(first.node.started_with_empty_log());
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
+    first.wait_for_leadership().await;
     first.write(0..100).await;
     let purged = first.node.raft.wait(Some(LIMIT));
     purged.metrics(|metrics| metrics.purged.is_some(), "old entries are dropped").await.unwrap();
@@ -250,7 +249,7 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
     assert!(first.node.members().iter().all(|member| member.voter));
 
     first.node.transfer_leadership().await.unwrap();
-    second.leads().await;
+    second.wait_for_leadership().await;
     second.node.read_barrier().await.unwrap();
     second.write(100..110).await;
     first.has_tasks(110).await;
@@ -267,19 +266,19 @@ async fn a_late_member_catches_up_by_snapshot_and_takes_over() {
 }
 
 #[test]
-fn a_part_of_a_snapshot_gets_over_a_megabit_link_in_time() {
+fn raft_snapshot_chunk_fits_request_timeout_on_megabit_link() {
     let part = vec![u8::MAX; usize::try_from(SNAPSHOT_CHUNK_BYTES).unwrap()];
     let bits = 8 * codec::Codec::Json.encode(&part).unwrap().len() as u64;
     assert!(Duration::from_micros(bits) < Timing::default().request_timeout() / 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_that_asks_again_is_not_added_again() {
+async fn repeated_raft_join_does_not_add_learner_twice() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
+    first.wait_for_leadership().await;
     first.write(0..1).await;
     let second = member(&directory, &root, "b", listener().await).await;
     let node = Node { node_id: "b".into(), addr: second.node.settings.addr.clone() };
@@ -291,7 +290,7 @@ async fn a_learner_that_asks_again_is_not_added_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_late_and_submitted_again_is_sent_once() {
+async fn resubmitted_timed_out_proposal_is_appended_once() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second, third] = three(&directory).await;
     third.stop().await;
@@ -315,7 +314,7 @@ async fn three(directory: &TempDir) -> [TestMember; 3] {
 async fn three_of(directory: &TempDir, root: &RootKey) -> [TestMember; 3] {
     let first = member(directory, root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
+    first.wait_for_leadership().await;
     let second = member(directory, root, "b", listener().await).await;
     let third = member(directory, root, "c", listener().await).await;
     for other in [&second, &third] {
@@ -326,7 +325,7 @@ async fn three_of(directory: &TempDir, root: &RootKey) -> [TestMember; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_behind_slow_links_get_their_entries_and_keep_their_leader() {
+async fn raft_members_on_slow_links_replicate_without_leader_change() {
     let directory = tempfile::tempdir().unwrap();
     let members = three(&directory).await;
     members[0].write(0..1).await;
@@ -346,14 +345,14 @@ async fn members_behind_slow_links_get_their_entries_and_keep_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leadership_is_handed_to_who_has_the_log_once_he_has_it() {
+async fn leadership_transfer_picks_member_that_catches_up_with_log() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = three(&directory).await;
     members[1..].sort_by_key(|member| member.node.id());
-    let [leader, stuck, far] = &members;
+    let [leader, stuck, slow] = &members;
     stuck.takes_nothing.store(true, Ordering::Relaxed);
     leader.write(0..1).await;
-    far.is_far.store(true, Ordering::Relaxed);
+    slow.is_far.store(true, Ordering::Relaxed);
     let large = Task { id: "far".repeat(10_000).into(), ..Task::default() };
     leader
         .node
@@ -361,25 +360,25 @@ async fn the_leadership_is_handed_to_who_has_the_log_once_he_has_it() {
         .await
         .unwrap_err();
     leader.node.transfer_leadership().await.unwrap();
-    far.leads().await;
-    far.has_tasks(2).await;
+    slow.wait_for_leadership().await;
+    slow.has_tasks(2).await;
     for member in members {
         member.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_leader_is_followed_by_another() {
+async fn new_raft_leader_is_elected_after_leader_stops() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second, third] = three(&directory).await;
     first.write(0..10).await;
     first.stop().await;
-    // Where both stand at the same moment, the one that leads first may not be the one that stays.
+    // If both members campaign at once, the first leader may not stay leader.
     let written = async {
         while second.node.view().tasks().len() <= 10 {
             let next = tokio::select! {
-                () = second.leads() => &second,
-                () = third.leads() => &third,
+                () = second.wait_for_leadership() => &second,
+                () = third.wait_for_leadership() => &third,
             };
             if next.node.propose(vec![create(Task { id: "later".into(), ..Task::default() })]).await.is_ok() {
                 break;
@@ -394,13 +393,13 @@ async fn a_dead_leader_is_followed_by_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_cut_off_deposes_nobody() {
+async fn partitioned_raft_member_does_not_depose_leader_on_return() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second, third] = three(&directory).await;
     let term = |member: &TestMember| member.node.raft.metrics().borrow().current_term;
     let before = term(&first);
     third.is_cut_off.store(true, Ordering::Relaxed);
-    // Long enough for it to take the leader for dead.
+    // Long enough for the partitioned member to consider the leader dead.
     tokio::time::sleep(Timing::default().leader_silence_timeout() * 2).await;
     third.is_cut_off.store(false, Ordering::Relaxed);
     first.write(0..10).await;
@@ -412,7 +411,7 @@ async fn a_member_that_was_cut_off_deposes_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_busy_machine_elects_nobody() {
+async fn cpu_load_does_not_trigger_raft_election() {
     let directory = tempfile::tempdir().unwrap();
     let members = three(&directory).await;
     let terms = || members.each_ref().map(|member| member.node.raft.metrics().borrow().current_term);
@@ -436,49 +435,49 @@ async fn a_busy_machine_elects_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_finds_its_state_in_snapshot_and_log() {
+async fn restarted_raft_member_restores_state_from_snapshot_and_log() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
+    first.wait_for_leadership().await;
     first.write(0..55).await;
     let (id, view) = (first.node.id(), first.node.view());
     first.stop().await;
 
-    let again = member(&directory, &root, "a", listener().await).await;
-    assert_eq!(again.node.id(), id);
-    assert!(!again.node.started_with_empty_log());
-    again.leads().await;
-    again.node.read_barrier().await.unwrap();
-    assert_eq!(again.node.view().tasks(), view.tasks());
-    again.stop().await;
+    let restarted = member(&directory, &root, "a", listener().await).await;
+    assert_eq!(restarted.node.id(), id);
+    assert!(!restarted.node.started_with_empty_log());
+    restarted.wait_for_leadership().await;
+    restarted.node.read_barrier().await.unwrap();
+    assert_eq!(restarted.node.view().tasks(), view.tasks());
+    restarted.stop().await;
 }
 
-/// What a leader has to get round before it acts: restarted, it leads with a state that has nothing of the log.
+/// A restarted leader leads with a state to which the log is not yet applied, and must catch up before it acts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_was_restarted_knows_its_state_by_an_entry_of_its_own() {
+async fn restarted_leader_has_full_state_after_committing_new_entry() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
+    first.wait_for_leadership().await;
     let second = member(&directory, &root, "b", listener().await).await;
     let addr = second.node.settings.addr.clone();
     let node = Node { node_id: "b".into(), addr: addr.clone() };
     first.node.add_member(second.node.id(), node).await.unwrap();
     first.write(0..50).await;
     second.has_tasks(50).await;
-    let own = first.node.settings.addr.clone();
+    let first_addr = first.node.settings.addr.clone();
     first.stop().await;
     second.stop().await;
 
     let second = member(&directory, &root, "b", TcpListener::bind(addr).await.unwrap()).await;
     second.takes_nothing.store(true, Ordering::Relaxed);
-    let first = member(&directory, &root, "a", TcpListener::bind(own).await.unwrap()).await;
-    // So that the other is not elected.
+    let first = member(&directory, &root, "a", TcpListener::bind(first_addr).await.unwrap()).await;
+    // Prevents the other member from being elected.
     first.is_cut_off.store(true, Ordering::Relaxed);
-    first.leads().await;
+    first.wait_for_leadership().await;
     assert!(first.node.view().tasks().len() < 50);
     let refused = first.node.propose(Vec::new()).await.unwrap_err();
     assert!(matches!(refused, ProposeError::NoQuorum), "{refused}");
@@ -492,12 +491,12 @@ async fn a_leader_that_was_restarted_knows_its_state_by_an_entry_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_swarm_sets_how_often_snapshots_are_written() {
+async fn cluster_spec_sets_raft_snapshot_interval() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
+    first.wait_for_leadership().await;
     let spec = ClusterSpec { snapshot_interval: 5, ..ClusterSpec::default() };
     let cluster = Cluster { id: "c".into(), spec, ..Cluster::default() };
     first.node.propose(vec![create(cluster)]).await.unwrap();
@@ -508,7 +507,7 @@ async fn the_swarm_sets_how_often_snapshots_are_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_all_members_know_is_written_and_who_does_not_know_it_is_refused() {
+async fn schema_level_is_raised_and_outdated_raft_member_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second, third] = three(&directory).await;
     first.node.propose(vec![create(Cluster { id: "c".into(), ..Cluster::default() })]).await.unwrap();
@@ -525,30 +524,30 @@ async fn what_all_members_know_is_written_and_who_does_not_know_it_is_refused() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_address_is_refused_before_it_counts() {
+async fn unreachable_raft_member_is_rejected_before_being_added() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
-    let nobody = listener().await.local_addr().unwrap().to_string();
-    let node = Node { node_id: "b".into(), addr: nobody.clone() };
+    first.wait_for_leadership().await;
+    let closed_addr = listener().await.local_addr().unwrap().to_string();
+    let node = Node { node_id: "b".into(), addr: closed_addr.clone() };
     let refused = first.node.add_member(5, node).await.unwrap_err().to_string();
     assert!(refused.starts_with("could not connect to prospective new cluster member"), "{refused}");
-    assert!(refused.contains(&nobody), "{refused}");
+    assert!(refused.contains(&closed_addr), "{refused}");
     first.write(0..1).await;
     assert_eq!(first.node.members().len(), 1);
     first.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_has_no_vote_before_it_has_caught_up() {
+async fn new_raft_member_does_not_vote_until_caught_up() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
-    // It can be reached, but raft does not run there.
+    first.wait_for_leadership().await;
+    // The address is reachable, but Raft does not run there.
     let listener = listener().await;
     let addr = listener.local_addr().unwrap().to_string();
     let key = NodeKey::generate().unwrap();
@@ -573,9 +572,9 @@ async fn a_new_member_has_no_vote_before_it_has_caught_up() {
     let (node, target) = (first.node.clone(), Node { node_id: "b".into(), addr });
     let adding = tokio::spawn(async move { node.add_member(5, target).await });
     let mut metrics = first.node.raft.metrics();
-    let known = |now: &RaftMetrics<RaftId, Node>| members(now).iter().any(|member| member.raft_id == 5);
-    tokio::time::timeout(LIMIT, metrics.wait_for(known)).await.unwrap().unwrap();
-    // One vote of one is a majority: a second voter that does not answer would stop this.
+    let is_member = |now: &RaftMetrics<RaftId, Node>| members(now).iter().any(|member| member.raft_id == 5);
+    tokio::time::timeout(LIMIT, metrics.wait_for(is_member)).await.unwrap().unwrap();
+    // The sole voter is a majority; an unresponsive second voter would block these writes.
     first.write(0..20).await;
     let votes = |id| first.node.members().iter().any(|member| member.raft_id == id && member.voter);
     assert!(votes(first.node.id()) && !votes(5), "{:?}", first.node.members());
@@ -586,19 +585,19 @@ async fn a_new_member_has_no_vote_before_it_has_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_does_not_vote_yet_is_not_shown_as_a_manager() {
+async fn raft_learner_is_not_listed_as_manager() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let first = member(&directory, &root, "a", listener().await).await;
     first.node.initialize_single_member_cluster().await.unwrap();
-    first.leads().await;
-    let noted = |id: &str, raft_id| {
+    first.wait_for_leadership().await;
+    let manager_node = |id: &str, raft_id| {
         let manager_status = Some(crate::model::ManagerStatus { raft_id, ..Default::default() });
         create(crate::model::Node { id: id.into(), manager_status, ..Default::default() })
     };
     let unnoted = create(crate::model::Node { id: "c".into(), ..Default::default() });
-    first.node.propose(vec![noted("a", first.node.id()), noted("b", 7), unnoted]).await.unwrap();
-    // Nobody answers there, so that it never catches up.
+    first.node.propose(vec![manager_node("a", first.node.id()), manager_node("b", 7), unnoted]).await.unwrap();
+    // Nothing listens at this address, so the learners never catch up.
     let addr = listener().await.local_addr().unwrap().to_string();
     for (raft_id, node_id) in [(7, "b"), (8, "c")] {
         let node = Node { node_id: node_id.into(), addr: addr.clone() };
@@ -606,26 +605,26 @@ async fn a_member_that_does_not_vote_yet_is_not_shown_as_a_manager() {
         first.node.raft.change_membership(learner, false).await.unwrap();
     }
     assert_eq!(first.node.members().len(), 3);
-    let (given, stop) = (AgentEnv::system(), CancellationToken::new());
-    let logs = crate::logs::LogBroker::new(first.node.clone(), given.clone(), stop.clone());
+    let (env, stop) = (AgentEnv::system(), CancellationToken::new());
+    let logs = crate::logs::LogBroker::new(first.node.clone(), env.clone(), stop.clone());
     let (store, raft) = (first.node.clone(), Some(first.node.clone()));
-    let control = crate::control::ControlService::new(store, raft, logs, Timing::default(), given, stop);
+    let control = crate::control::ControlService::new(store, raft, logs, Timing::default(), env, stop);
     let request = Request::new(crate::api::ListNodesRequest {});
     let listed = crate::api::control_server::Control::list_nodes(&control, request).await.unwrap().into_inner().nodes;
-    let shown = |id: &str| listed.iter().find(|node| node.id == id).unwrap().manager_status.is_some();
-    assert!(shown("a") && !shown("b") && !shown("c"), "{listed:?}");
+    let is_listed_as_manager = |id: &str| listed.iter().find(|node| node.id == id).unwrap().manager_status.is_some();
+    assert!(is_listed_as_manager("a") && !is_listed_as_manager("b") && !is_listed_as_manager("c"), "{listed:?}");
     first.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_with_the_log_of_another_raft_has_to_begin_anew() {
+async fn member_with_log_of_another_raft_cluster_is_rejected_as_removed() {
     let directory = tempfile::tempdir().unwrap();
     let root = new_root(SystemTime::now()).unwrap();
     let new = member(&directory, &root, "a", listener().await).await;
     let old = member(&directory, &root, "b", listener().await).await;
-    for alone in [&new, &old] {
-        alone.node.initialize_single_member_cluster().await.unwrap();
-        alone.leads().await;
+    for single in [&new, &old] {
+        single.node.initialize_single_member_cluster().await.unwrap();
+        single.wait_for_leadership().await;
     }
     old.write(0..10).await;
     let node = Node { node_id: "b".into(), addr: old.node.settings.addr.clone() };
@@ -637,7 +636,7 @@ async fn who_comes_with_the_log_of_another_raft_has_to_begin_anew() {
     old.stop().await;
 }
 
-/// A copy of the files of a member that writes nothing now.
+/// Copies the files of a member that is not writing at the moment.
 fn copy_of(member: &TestMember) -> TempDir {
     let (copy, settings) = (tempfile::tempdir().unwrap(), &member.node.settings);
     let dir = copy.path().join(&settings.node_id);
@@ -656,7 +655,7 @@ async fn put_back(running: TestMember, copy: &TempDir, root: &RootKey) -> TestMe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_is_put_back_from_a_copy_catches_up() {
+async fn raft_follower_restored_from_old_copy_catches_up() {
     let (directory, root) = (tempfile::tempdir().unwrap(), new_root(SystemTime::now()).unwrap());
     let [first, second, third] = three_of(&directory, &root).await;
     first.write(0..1).await;
@@ -673,7 +672,7 @@ async fn a_follower_that_is_put_back_from_a_copy_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_put_back_from_a_copy_follows_those_who_know_more() {
+async fn raft_leader_restored_from_old_copy_yields_to_newer_logs() {
     let (directory, root) = (tempfile::tempdir().unwrap(), new_root(SystemTime::now()).unwrap());
     let [first, second, third] = three_of(&directory, &root).await;
     first.write(0..1).await;
@@ -691,7 +690,7 @@ async fn a_leader_that_is_put_back_from_a_copy_follows_those_who_know_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_does_not_take_the_place_of_a_member_that_runs() {
+async fn cloned_raft_member_cannot_replace_running_original() {
     let (directory, root) = (tempfile::tempdir().unwrap(), new_root(SystemTime::now()).unwrap());
     let [first, second, third] = three_of(&directory, &root).await;
     first.write(0..1).await;
@@ -710,7 +709,7 @@ async fn a_copy_does_not_take_the_place_of_a_member_that_runs() {
 }
 
 #[test]
-fn a_log_whose_id_is_gone_gets_no_new_one() {
+fn raft_member_id_is_not_regenerated_for_existing_log() {
     let dir = TempDir::new().unwrap();
     let id = |has_log| {
         load_or_create_member_id(&SystemFiles::default(), &dir.path().join("id"), has_log, &AgentEnv::system()).ok()

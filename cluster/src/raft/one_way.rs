@@ -23,9 +23,9 @@ impl RaftNode {
 
     /// Explains why the first attempt to reach the leader at `tried` failed, if there was recent leader contact.
     pub(crate) fn leader_unreachable_message(&self, tried: &str) -> Option<String> {
-        let own = &self.settings.addr;
+        let local_addr = &self.settings.addr;
         (self.elections.contact.time_since_contact() <= self.settings.timing.leader_silence_timeout()).then(|| {
-            format!("The manager at {own} cannot connect to the leader at {tried}. If this goes on: {FIREWALL_ADVICE}")
+            format!("The manager at {local_addr} cannot connect to the leader at {tried}. If this goes on: {FIREWALL_ADVICE}")
         })
     }
 
@@ -33,11 +33,11 @@ impl RaftNode {
     /// outdated one.
     pub(crate) fn refusal_message(&self) -> Option<String> {
         self.members().iter().find_map(|Member { raft_id, addr, .. }| {
-            let (reason, own) = (self.heard.recent_refusal(*raft_id)?, &self.settings.addr);
+            let (reason, local_addr) = (self.liveness.recent_refusal(*raft_id)?, &self.settings.addr);
             Some(format!(
-                "The manager at {own} finds no leader. The manager at {addr} is running, but the connection is not \
+                "The manager at {local_addr} finds no leader. The manager at {addr} is running, but the connection is not \
                  accepted: {reason}. Run \"skep node ls\" there. If that shows this swarm and both clocks are right, the \
-                 node at {own} is outdated, as after a restore of its disk: it must leave the swarm and join it again."
+                 node at {local_addr} is outdated, as after a restore of its disk: it must leave the swarm and join it again."
             ))
         })
     }
@@ -59,24 +59,24 @@ impl RaftNode {
     /// Explains a missing leader if the cause is a blocked port rather than lost managers. `tried` is the address to
     /// which forwarding failed.
     pub(crate) fn blocked_port_message(&self, tried: Option<&str>) -> Option<String> {
-        let (contact, timing, own) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
+        let (contact, timing, local_addr) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
         if contact.time_since_contact() <= timing.leader_silence_timeout() {
             let addr = self.leadership().borrow().leader.clone()?.addr;
-            let is_heard =
+            let has_recent_contact =
                 tried == Some(addr.as_str()) && contact.time_since_contact() <= timing.leader_lease_duration();
-            return is_heard.then(|| {
+            return has_recent_contact.then(|| {
                 format!(
-                    "The swarm has a leader, but the manager at {own} cannot connect to it at {addr}. {FIREWALL_ADVICE}"
+                    "The swarm has a leader, but the manager at {local_addr} cannot connect to it at {addr}. {FIREWALL_ADVICE}"
                 )
             });
         }
         let members = self.members();
-        let leads = |member: &&Member| {
+        let claims_leadership = |member: &&Member| {
             contact.has_recent_signal(PreVoteSignal::Leads, member.raft_id, timing.leader_lease_duration())
         };
-        if let Some(Member { addr, .. }) = members.iter().find(leads) {
+        if let Some(Member { addr, .. }) = members.iter().find(claims_leadership) {
             return Some(format!(
-                "The swarm has a leader ({addr}), but it cannot connect to the manager at {own}. {FIREWALL_ADVICE} Until then, use \
+                "The swarm has a leader ({addr}), but it cannot connect to the manager at {local_addr}. {FIREWALL_ADVICE} Until then, use \
                  another manager."
             ));
         }

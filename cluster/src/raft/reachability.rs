@@ -41,7 +41,7 @@ pub(crate) struct ReachabilityMonitor {
 
 #[derive(Default)]
 struct Deadlines {
-    excuse: Option<Instant>,
+    heartbeat_grace: Option<Instant>,
     rest: Option<Instant>,
 }
 
@@ -68,28 +68,28 @@ impl ReachabilityMonitor {
     pub(crate) async fn check_leader_reachability(&self) -> bool {
         let mut until = self.until.lock().await;
         if self.raft.is_leader() && until.rest <= Some(self.now()) && self.hand_over_if_unreachable(&mut until).await {
-            until.excuse = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
+            until.heartbeat_grace = Some(self.deadline_after(HEARTBEAT_GRACE_MS));
         }
-        !self.raft.is_leader() || until.excuse > Some(self.now())
+        !self.raft.is_leader() || until.heartbeat_grace > Some(self.now())
     }
 
     /// Returns whether the port was blocked and has since opened, or a leadership transfer was attempted.
     async fn hand_over_if_unreachable(&self, until: &mut Deadlines) -> bool {
-        let (raft, own) = (&self.raft, self.raft.id);
+        let (raft, local_id) = (&self.raft, self.raft.id);
         let voters: Vec<Member> = raft.members().into_iter().filter(|member| member.voter).collect();
         let Some(witness) = self.find_voter_unable_to_connect(&voters).await else { return false };
         self.sleep_scaled(RECHECK_DELAY_MS).await;
         let ids: Vec<RaftId> = voters.iter().map(|voter| voter.raft_id).collect();
-        let asked: Vec<_> = voters.iter().map(|voter| self.query_reachability(voter, &ids)).collect();
-        let answers = join_all(asked).await;
+        let queries: Vec<_> = voters.iter().map(|voter| self.query_reachability(voter, &ids)).collect();
+        let responses = join_all(queries).await;
         let reached: ReachabilityMap =
-            ids.iter().zip(answers).filter_map(|(id, answer)| Some((*id, answer?))).collect();
-        if !raft.is_leader() || !is_unreachable_by_majority(own, ids.len(), &reached) {
-            return can_reach(&reached, witness, own);
+            ids.iter().zip(responses).filter_map(|(id, response)| Some((*id, response?))).collect();
+        if !raft.is_leader() || !is_unreachable_by_majority(local_id, ids.len(), &reached) {
+            return can_reach(&reached, witness, local_id);
         }
         until.rest = Some(self.deadline_after(HANDOVER_COOLDOWN_MS));
         let successor = raft.most_up_to_date_member(
-            voters.iter().filter(|voter| is_eligible_successor(voter.raft_id, own, ids.len(), &reached)),
+            voters.iter().filter(|voter| is_eligible_successor(voter.raft_id, local_id, ids.len(), &reached)),
         );
         tracing::warn!(
             addr = raft.settings.addr.as_str(),
@@ -105,18 +105,18 @@ impl ReachabilityMonitor {
 
     /// The first voter to respond, if it reports that it cannot connect to this member.
     async fn find_voter_unable_to_connect(&self, voters: &[Member]) -> Option<RaftId> {
-        // The other of two could not lead without calling this one.
+        // With two voters, the other could not lead without connecting to this one.
         if voters.len() < 3 {
             return None;
         }
-        let own = self.raft.id;
+        let local_id = self.raft.id;
         for voter in voters {
             // Rescheduling a dead node's tasks waits for this check, so skip voters that may be dead.
-            if voter.raft_id != own
+            if voter.raft_id != local_id
                 && self
                     .raft
                     .has_member_responded_within(voter.raft_id, self.raft.settings.timing.follower_response_timeout())
-                && let Some(reached) = self.query_reachability(voter, &[own]).await
+                && let Some(reached) = self.query_reachability(voter, &[local_id]).await
             {
                 return reached.is_empty().then_some(voter.raft_id);
             }
@@ -132,16 +132,16 @@ impl ReachabilityMonitor {
         let settings = &self.raft.settings;
         let channel = settings.peers.channel(&voter.addr).ok()?;
         let mut client = RaftMembershipClient::new(channel);
-        let asking = client.reach(ReachRequest { raft_ids: ids.to_vec() });
-        let answer = self
+        let query = client.reach(ReachRequest { raft_ids: ids.to_vec() });
+        let response = self
             .raft
-            .with_timeout(settings.timing.reachability_timeout() + settings.timing.follower_response_timeout(), asking)
+            .with_timeout(settings.timing.reachability_timeout() + settings.timing.follower_response_timeout(), query)
             .await;
-        Some(answer.ok()?.ok()?.into_inner().raft_ids)
+        Some(response.ok()?.ok()?.into_inner().raft_ids)
     }
 
     fn now(&self) -> Instant {
-        self.raft.settings.surroundings.clock.instant()
+        self.raft.settings.env.clock.instant()
     }
 
     fn deadline_after(&self, ms: u64) -> Instant {
@@ -149,7 +149,7 @@ impl ReachabilityMonitor {
     }
 
     async fn sleep_scaled(&self, ms: u64) {
-        self.raft.settings.surroundings.clock.sleep(self.raft.settings.timing.scaled_millis(ms)).await;
+        self.raft.settings.env.clock.sleep(self.raft.settings.timing.scaled_millis(ms)).await;
     }
 }
 
@@ -158,8 +158,8 @@ impl RaftNode {
     pub(super) async fn probe_members(&self, ids: &[RaftId]) -> Vec<RaftId> {
         let mut members = self.members();
         members.retain(|member| ids.contains(&member.raft_id));
-        let asked: Vec<_> = members.iter().map(|member| self.probe_on_new_connection(member)).collect();
-        join_all(asked).await.into_iter().flatten().collect()
+        let probes: Vec<_> = members.iter().map(|member| self.probe_on_new_connection(member)).collect();
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     async fn probe_on_new_connection(&self, member: &Member) -> Option<RaftId> {
@@ -194,9 +194,10 @@ fn is_eligible_successor(id: RaftId, leader: RaftId, voters: usize, reached: &Re
 mod tests {
     use super::*;
 
-    /// Who may follow the first of three, where each calls those with these digits.
-    fn successors(said: &[&str]) -> Vec<RaftId> {
-        let ids = said.iter().map(|digits| digits.bytes().map(|digit| u64::from(digit - b'0')).collect::<Vec<_>>());
+    /// The possible successors of the first of three members; each string lists the IDs that one member can reach.
+    fn successors(reachable: &[&str]) -> Vec<RaftId> {
+        let ids =
+            reachable.iter().map(|digits| digits.bytes().map(|digit| u64::from(digit - b'0')).collect::<Vec<_>>());
         let reached: ReachabilityMap = (1..).zip(ids).collect();
         (1..=3)
             .filter(|id| is_unreachable_by_majority(1, 3, &reached) && is_eligible_successor(*id, 1, 3, &reached))
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_gives_way_only_to_who_is_better_off() {
+    fn unreachable_leader_hands_over_only_to_better_connected_member() {
         assert_eq!(successors(&["123", "23", "23"]), [2, 3]);
         assert!(successors(&["123", "23", "123"]).is_empty(), "one can call it");
         assert!(successors(&["123", "23"]).is_empty(), "one is gone, or of an earlier release");

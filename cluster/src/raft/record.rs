@@ -30,9 +30,9 @@ pub(super) enum Record {
     Vote(Vote<RaftId>),
     /// Entries appended to the log.
     Append(Vec<LogEntry>),
-    /// Entries from this index on are gone.
+    /// Deletes the entries from this index on.
     Truncate(u64),
-    /// Entries up to this one are gone.
+    /// Deletes the entries up to this one.
     Purge(LogId<RaftId>),
 }
 
@@ -47,12 +47,12 @@ pub(super) fn encode_record(
     form: Codec,
 ) -> Result<Vec<u8>, std::io::Error> {
     let plain = form.encode(record)?;
-    let sealed = key.encrypt(&number.to_le_bytes(), plain).map_err(std::io::Error::other)?;
-    let length = checked_record_length(sealed.len())?;
-    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + sealed.len());
+    let ciphertext = key.encrypt(&number.to_le_bytes(), plain).map_err(std::io::Error::other)?;
+    let length = checked_record_length(ciphertext.len())?;
+    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + ciphertext.len());
     bytes.extend_from_slice(RECORD_MAGIC);
     bytes.extend_from_slice(&length.to_le_bytes());
-    bytes.extend(sealed);
+    bytes.extend(ciphertext);
     Ok(bytes)
 }
 
@@ -85,12 +85,12 @@ pub(super) fn decode_record(content: &[u8], number: u64, key: &DiskKey) -> Optio
 /// marker whose length field points to another marker.
 pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool {
     let frames = || (1..tail.len()).filter(|offset| tail[*offset..].starts_with(RECORD_MAGIC));
-    let begun_behind_damaged = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
-    // A seal that does not open at the very start, with more behind it, is another node's file.
+    let has_next_record = bytes_after_frame(tail).is_some_and(|next| next.starts_with(RECORD_MAGIC));
+    // If the very first record fails to decrypt and more data follows, the file belongs to another node.
     let of_another_node = number == 0 && bytes_after_frame(tail).is_some_and(|next| !next.is_empty());
     let chained =
         || frames().any(|offset| bytes_after_frame(&tail[offset..]).is_some_and(|next| next.starts_with(RECORD_MAGIC)));
-    let sealed = || {
+    let has_decryptable_record = || {
         frames().any(|offset| {
             let swallowed_max = (offset / RECORD_BYTES_MIN) as u64;
             bytes_after_frame(&tail[offset..]).is_some()
@@ -98,7 +98,11 @@ pub(super) fn is_torn_write(tail: &[u8], at: usize, number: u64, key: &DiskKey) 
                     .any(|later| decode_record(&tail[offset..], later, key).is_some())
         })
     };
-    !(begun_behind_damaged || of_another_node || was_fully_written(tail, at, number, key) || chained() || sealed())
+    !(has_next_record
+        || of_another_node
+        || was_fully_written(tail, at, number, key)
+        || chained()
+        || has_decryptable_record())
 }
 
 /// Whether the record at the start of `tail` was fully written and corrupted later. A crash leaves only a truncated
@@ -109,28 +113,28 @@ fn was_fully_written(tail: &[u8], at: usize, number: u64, key: &DiskKey) -> bool
     }
     let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == 0);
     let first_sector = SECTOR - at % SECTOR;
-    let (begin, rest) = tail.split_at(tail.len().min(first_sector));
-    if is_zero(begin) {
+    let (head, rest) = tail.split_at(tail.len().min(first_sector));
+    if is_zero(head) {
         return false;
     }
-    // Of the frame itself only a part has reached the disk: what stands there for the length is none.
-    if begin.len() < FRAME_HEADER_BYTES && is_zero(&rest[..rest.len().min(SECTOR)]) {
+    // Only part of the frame header reached the disk, so its length field is invalid.
+    if head.len() < FRAME_HEADER_BYTES && is_zero(&rest[..rest.len().min(SECTOR)]) {
         return false;
     }
     if !tail.starts_with(RECORD_MAGIC) {
         return true;
     }
-    // Where its length is damaged, the seal tells how long it is: it may end in zeros itself.
+    // If the length is damaged, find the record's end by trial decryption: the record itself may end in zeros.
     let written = tail.len() - tail.iter().rev().take_while(|byte| **byte == 0).count();
-    let is_sealed =
+    let decrypts =
         |end| tail.get(FRAME_HEADER_BYTES..end).is_some_and(|body| key.decrypt(&number.to_le_bytes(), body).is_ok());
-    if (written..=written + ENCRYPTION_OVERHEAD).any(is_sealed) {
+    if (written..=written + ENCRYPTION_OVERHEAD).any(decrypts) {
         return true;
     }
-    let Some(behind) = bytes_after_frame(tail) else { return false };
-    let record = &tail[..tail.len() - behind.len()];
+    let Some(trailing) = bytes_after_frame(tail) else { return false };
+    let record = &tail[..tail.len() - trailing.len()];
     let rest = &record[record.len().min(first_sector)..];
-    !is_zero(behind) || !rest.chunks(SECTOR).any(is_zero)
+    !is_zero(trailing) || !rest.chunks(SECTOR).any(is_zero)
 }
 
 /// The bytes after the frame at the start of `content`; `None` if the frame is missing or incomplete.
@@ -146,13 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_that_could_not_be_read_again_is_not_written() {
+    fn oversized_raft_log_record_is_rejected() {
         assert!(checked_record_length(RECORD_BYTES_MAX).is_ok());
         assert!(checked_record_length(RECORD_BYTES_MAX + 1).is_err());
     }
 
     #[test]
-    fn whatever_sectors_a_crash_leaves_of_a_record_it_is_torn() {
+    fn raft_record_with_any_missing_sectors_is_detected_as_torn() {
         let key = DiskKey::new(&[3; 32]).unwrap();
         let payload = openraft::EntryPayload::Normal(crate::raft::types::Transaction(vec![7; 1_200].into()));
         let record =
@@ -160,18 +164,18 @@ mod tests {
         let record = record.unwrap();
         for at in 0..SECTOR {
             let sectors = (at + record.len()).div_ceil(SECTOR);
-            for kept in 0..(1 << sectors) - 1 {
-                let is_kept = |place| kept >> ((at + place) / SECTOR) & 1 == 1;
+            for written_mask in 0..(1 << sectors) - 1 {
+                let is_written = |offset| written_mask >> ((at + offset) / SECTOR) & 1 == 1;
                 let mut tail: Vec<_> =
-                    (0..).zip(&record).map(|(at, byte)| if is_kept(at) { *byte } else { 0 }).collect();
+                    (0..).zip(&record).map(|(at, byte)| if is_written(at) { *byte } else { 0 }).collect();
                 tail.resize(record.len() + SECTOR, 0);
-                assert!(is_torn_write(&tail, at, 5, &key), "at {at}, sectors {kept:b}");
+                assert!(is_torn_write(&tail, at, 5, &key), "at {at}, sectors {written_mask:b}");
             }
         }
     }
 
     #[test]
-    fn no_record_is_shorter_than_the_shortest() {
+    fn raft_records_are_at_least_minimum_record_size() {
         let key = DiskKey::new(&[3; 32]).unwrap();
         assert_eq!(encode_record(&Record::Append(Vec::new()), 0, &key, Codec::Packed).unwrap().len(), RECORD_BYTES_MIN);
         for record in [Record::Append(Vec::new()), Record::Truncate(0), Record::Vote(Vote::default())] {

@@ -43,8 +43,8 @@ impl RaftService {
             .map_err(|error| Status::invalid_argument(format!("not a raft message: {error}")))
     }
 
-    fn encode_response<T: Serialize>(&self, answer: &T) -> Result<Response<RaftMessage>, Status> {
-        let payload = serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))?;
+    fn encode_response<T: Serialize>(&self, response: &T) -> Result<Response<RaftMessage>, Status> {
+        let payload = serde_json::to_vec(response).map_err(|error| Status::internal(error.to_string()))?;
         let limits_percent = self.elections.timing.scale_percent();
         Ok(Response::new(RaftMessage { payload, to: 0, level: LEVEL, limits_percent }))
     }
@@ -54,11 +54,11 @@ impl RaftService {
 impl Raft for RaftService {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let rpc = self.decode_request(request)?;
-        let answer = self.raft.append_entries(rpc).await;
-        if answer.as_ref().is_ok_and(|answer| !matches!(answer, AppendEntriesResponse::HigherVote(_))) {
+        let response = self.raft.append_entries(rpc).await;
+        if response.as_ref().is_ok_and(|response| !matches!(response, AppendEntriesResponse::HigherVote(_))) {
             self.elections.contact.record_contact();
         }
-        self.encode_response(&answer)
+        self.encode_response(&response)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -68,27 +68,27 @@ impl Raft for RaftService {
         if self.elections.handle_pre_vote(PreVote { last_log_id: rpc.last_log_id }) == PreVoteResponse::Yes {
             self.elections.contact.record_contact();
         }
-        let answer = self.raft.vote(rpc).await;
-        if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
+        let response = self.raft.vote(rpc).await;
+        if response.as_ref().is_ok_and(|response| response.vote_granted) {
             self.elections.contact.record_contact();
         }
-        self.encode_response(&answer)
+        self.encode_response(&response)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         if let Some(caller) = request.extensions().get::<Caller>() {
             self.elections.record_pre_vote_from(caller.node_id.as_str());
         }
-        let question = self.decode_request(request)?;
-        self.encode_response(&self.elections.handle_pre_vote(question))
+        let rpc = self.decode_request(request)?;
+        self.encode_response(&self.elections.handle_pre_vote(rpc))
     }
 
     async fn install_snapshot(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let rpc = self.decode_request(request)?;
-        let answer = self.raft.install_snapshot(rpc).await;
-        if answer.is_ok() {
+        let response = self.raft.install_snapshot(rpc).await;
+        if response.is_ok() {
             self.elections.contact.record_contact();
         }
-        self.encode_response(&answer)
+        self.encode_response(&response)
     }
 }

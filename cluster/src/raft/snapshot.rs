@@ -52,9 +52,9 @@ impl SnapshotFile {
     /// If the file cannot be read or decrypted.
     pub(super) fn open(files: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>) -> Result<Self, RaftError> {
         let current = match files.read(path) {
-            Ok(sealed) => {
+            Ok(ciphertext) => {
                 let failure = || RaftError::Sealed { path: path.to_owned() };
-                let plain = key.decrypt(ENCRYPTION_CONTEXT, &sealed).map_err(|_| failure())?;
+                let plain = key.decrypt(ENCRYPTION_CONTEXT, &ciphertext).map_err(|_| failure())?;
                 Some(decode_stored_snapshot(&plain).ok_or_else(failure)?)
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
@@ -94,13 +94,13 @@ impl SnapshotFile {
         let mut plain = length.to_le_bytes().to_vec();
         plain.extend(meta);
         plain.extend_from_slice(&stored.data);
-        let sealed = self.key.encrypt(ENCRYPTION_CONTEXT, plain).map_err(std::io::Error::other)?;
+        let ciphertext = self.key.encrypt(ENCRYPTION_CONTEXT, plain).map_err(std::io::Error::other)?;
         if let Some(before) = current.as_ref().filter(|_| older > 0) {
             let index = before.meta.last_log_id.map_or(0, |id| id.index);
-            // There already, if a crash came before the replacement.
+            // The link already exists if an earlier attempt crashed before the replacement.
             let _ = self.files.link(&self.path, &self.path.with_file_name(format!("{OLD_SNAPSHOT_PREFIX}{index:020}")));
         }
-        self.files.replace(&self.path, &sealed).map_err(RaftError::from)?;
+        self.files.replace(&self.path, &ciphertext).map_err(RaftError::from)?;
         let reaches = stored.meta.last_log_id;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(stored);
         self.reaches.send_replace(reaches);
@@ -120,17 +120,17 @@ impl SnapshotFile {
         let newest = current.is_some().then(|| self.path.clone());
         let older = self.list_old_snapshots().map_err(file_error("list the snapshots beside", &self.path))?;
         for path in older.into_iter().chain(newest) {
-            let sealed = self.files.read(&path).map_err(file_error("read", &path))?;
-            let Ok(plain) = self.key.decrypt(ENCRYPTION_CONTEXT, &sealed) else {
+            let ciphertext = self.files.read(&path).map_err(file_error("read", &path))?;
+            let Ok(plain) = self.key.decrypt(ENCRYPTION_CONTEXT, &ciphertext) else {
                 tracing::warn!(path = %path.display(), "cannot re-encrypt a damaged snapshot");
                 continue;
             };
-            let sealed = self
+            let ciphertext = self
                 .key
                 .encrypt(ENCRYPTION_CONTEXT, plain)
                 .map_err(std::io::Error::other)
                 .map_err(file_error("seal", &path))?;
-            self.files.replace(&path, &sealed)?;
+            self.files.replace(&path, &ciphertext)?;
         }
         Ok(())
     }
@@ -169,7 +169,7 @@ mod tests {
     use crate::raft::files::SystemFiles;
 
     #[test]
-    fn so_many_older_snapshots_are_kept_as_asked_for() {
+    fn configured_number_of_old_raft_snapshots_is_retained() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("snapshot");
         let key = Arc::new(DiskKey::new(&[5; 32]).unwrap());
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_told_with_the_remedy() {
+    fn corrupt_raft_snapshot_is_rejected_with_recovery_hint() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("snapshot");
         let key = Arc::new(DiskKey::new(&[5; 32]).unwrap());
@@ -217,9 +217,9 @@ mod tests {
         };
         let stored = StoredSnapshot { meta, data: Arc::new(vec![1; 100]) };
         SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone()).unwrap().save(stored, 0).unwrap();
-        let whole = std::fs::read(&path).unwrap();
-        for byte in 0..whole.len() {
-            let mut damaged = whole.clone();
+        let intact = std::fs::read(&path).unwrap();
+        for byte in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[byte] ^= 1 << (byte % 8);
             std::fs::write(&path, &damaged).unwrap();
             let error = SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone()).unwrap_err();

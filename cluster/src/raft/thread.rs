@@ -11,7 +11,7 @@ use crate::env::Work;
 pub(super) struct WorkerThread(Sender<Work>);
 
 impl WorkerThread {
-    /// Starts it.
+    /// Starts the thread.
     ///
     /// # Errors
     /// If the thread cannot be spawned.

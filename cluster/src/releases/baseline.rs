@@ -106,7 +106,7 @@ pub(super) fn service_named<'a>(view: &'a View, name: &str) -> Option<&'a Servic
     view.services_named(name).map(AsRef::as_ref).find(|service| !service.pending_delete)
 }
 
-/// Whether somebody else has given the service another container, or removed it.
+/// Whether the service's container spec was changed, or the service removed, outside the release.
 pub(super) fn was_changed_by_hand(saved: &ReleaseBaselineService, current: Option<&Service>) -> bool {
     let of = |service: Option<&Service>| service.map_or(ABSENT, |service| container_fingerprint(&service.spec));
     let found = of(current);

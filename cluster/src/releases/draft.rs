@@ -38,7 +38,7 @@ impl Draft {
         self.bytes > BYTES_MAX
     }
 
-    pub(super) fn has_room_for(&self, actions: &[StoreAction]) -> bool {
+    pub(super) fn has_capacity_for(&self, actions: &[StoreAction]) -> bool {
         self.bytes == 0 || self.bytes + actions.iter().map(Message::encoded_len).sum::<usize>() <= BYTES_MAX
     }
 

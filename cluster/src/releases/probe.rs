@@ -32,7 +32,7 @@ const PARALLELISM: usize = 4;
 
 /// The result of connecting to one task, or to all. Among tasks, the lowest decides.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Answer {
+pub(crate) enum ProbeOutcome {
     Accepted,
     Unknown(String),
     LoopbackOnly,
@@ -98,11 +98,11 @@ pub(crate) async fn probe_routes(
         Prober { broker, clock, view, service, tasks, confirmations: if is_final { CONFIRMATIONS } else { 0 } };
     let routes: Vec<&RoutePort> = service.route_ports().iter().unique_by(|route| route.port).collect();
     let probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
-    let answers = join_all(probes).await;
+    let results = join_all(probes).await;
     let detail = check.detail.get_or_insert_default();
     // `route ls` splits this, and finds each part's route by " port N ".
-    detail.cause = answers.iter().zip(routes).filter_map(|(answer, route)| describe_answer(answer, route)).join("; ");
-    if answers.iter().any(|answer| *answer >= Answer::LoopbackOnly) {
+    detail.cause = results.iter().zip(routes).filter_map(|(result, route)| describe_outcome(result, route)).join("; ");
+    if results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
         detail.set_kind(ReleaseFailureKind::RouteRefused);
         detail.task_id = oldest.id.to_string();
         check.set_outcome(if is_final { ServiceOutcome::Failed } else { ServiceOutcome::Stalled });
@@ -116,7 +116,7 @@ pub(crate) async fn probe_ports(
     clock: &dyn Clock,
     view: &View,
     service: &Service,
-) -> BTreeMap<u32, Answer> {
+) -> BTreeMap<u32, ProbeOutcome> {
     let tasks =
         view.tasks_of_service(&service.id).map(|task| &**task).filter(|task| task.is_running_as_desired()).collect();
     let prober = Prober { broker, clock, view, service, tasks, confirmations: 0 };
@@ -125,12 +125,12 @@ pub(crate) async fn probe_ports(
     ports.into_iter().zip(join_all(probes).await).collect()
 }
 
-fn describe_answer(answer: &Answer, RoutePort { route, port, .. }: &RoutePort) -> Option<String> {
-    let remedy = match answer {
-        Answer::Accepted => return None,
-        Answer::Unknown(reason) => return Some(format!("cannot check port {port} of route {route}: {reason}")),
-        Answer::LoopbackOnly => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
-        Answer::Refused => "check the port, or add a health check if the server starts slowly".to_owned(),
+fn describe_outcome(result: &ProbeOutcome, RoutePort { route, port, .. }: &RoutePort) -> Option<String> {
+    let remedy = match result {
+        ProbeOutcome::Accepted => return None,
+        ProbeOutcome::Unknown(reason) => return Some(format!("cannot check port {port} of route {route}: {reason}")),
+        ProbeOutcome::LoopbackOnly => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
+        ProbeOutcome::Refused => "check the port, or add a health check if the server starts slowly".to_owned(),
     };
     Some(format!("route {route}: connection refused on port {port} by every task: {remedy}"))
 }
@@ -145,42 +145,43 @@ struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    async fn probe_port(&self, port: u32) -> Answer {
-        let mut answer = self.probe_tasks(port).await;
+    async fn probe_port(&self, port: u32) -> ProbeOutcome {
+        let mut result = self.probe_tasks(port).await;
         for _ in 0..self.confirmations {
-            if answer < Answer::LoopbackOnly {
+            if result < ProbeOutcome::LoopbackOnly {
                 break;
             }
             self.clock.sleep(CONFIRMATION_DELAY).await;
-            answer = self.probe_tasks(port).await;
+            result = self.probe_tasks(port).await;
         }
-        answer
+        result
     }
 
     /// Connects to tasks until one accepts.
-    async fn probe_tasks(&self, port: u32) -> Answer {
+    async fn probe_tasks(&self, port: u32) -> ProbeOutcome {
         let connections: Vec<_> = self.tasks.iter().map(|task| self.connect(task, port)).collect();
         let probe = async {
-            let (mut answers, mut best) = (stream::iter(connections).buffer_unordered(PARALLELISM), Answer::Refused);
-            while best != Answer::Accepted
-                && let Some(answer) = answers.next().await
+            let (mut results, mut best) =
+                (stream::iter(connections).buffer_unordered(PARALLELISM), ProbeOutcome::Refused);
+            while best != ProbeOutcome::Accepted
+                && let Some(result) = results.next().await
             {
-                best = best.min(answer);
+                best = best.min(result);
             }
             best
         };
-        let answer = self.clock.timeout(PROBE_TIMEOUT, probe).await;
-        answer.unwrap_or_else(|_| Answer::Unknown("its tasks did not answer in time".into()))
+        let result = self.clock.timeout(PROBE_TIMEOUT, probe).await;
+        result.unwrap_or_else(|_| ProbeOutcome::Unknown("its tasks did not answer in time".into()))
     }
 
-    async fn connect(&self, task: &Task, target: u32) -> Answer {
+    async fn connect(&self, task: &Task, target: u32) -> ProbeOutcome {
         let Some(port) = serving_port(self.service, task, target).and_then(|port| u16::try_from(port).ok()) else {
-            return Answer::Refused;
+            return ProbeOutcome::Refused;
         };
         let (end, nothing) = (Some(TunnelEnd::Port(port)), stream::empty().boxed());
         let first = match self.broker.open_tunnel(&task.node_id, task.id.clone(), end, nothing).await {
             Ok(mut parts) => parts.next().await.and_then(|message| message.ok()?.part),
-            Err(error) => return Answer::Unknown(error.to_string()),
+            Err(error) => return ProbeOutcome::Unknown(error.to_string()),
         };
         let level = self.view.node_of(task).and_then(|node| node.description.as_ref()).map_or(0, |it| it.level);
         interpret_reply(first, self.view.node_name(&task.node_id), level)
@@ -188,16 +189,20 @@ impl Prober<'_> {
 }
 
 /// Interprets the first message of a tunnel from a node with this schema level.
-fn interpret_reply(first: Option<Part>, node: &str, level: u32) -> Answer {
+fn interpret_reply(first: Option<Part>, node: &str, level: u32) -> ProbeOutcome {
     match first {
-        Some(Part::Opened(opened)) if opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => Answer::LoopbackOnly,
-        Some(Part::Opened(_)) => Answer::Accepted,
-        Some(Part::Failed(failed)) if !failed.message.ends_with(CONNECTION_REFUSED) => Answer::Unknown(failed.message),
-        Some(Part::Failed(_)) if level >= PROXY_ADDRESS_SINCE => Answer::Refused,
-        Some(Part::Failed(_)) => {
-            Answer::Unknown(format!("it is closed on the loopback address, and node {node} is too old to try others"))
+        Some(Part::Opened(opened)) if opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => {
+            ProbeOutcome::LoopbackOnly
         }
-        _ => Answer::Unknown(format!("the connection to node {node} was lost")),
+        Some(Part::Opened(_)) => ProbeOutcome::Accepted,
+        Some(Part::Failed(failed)) if !failed.message.ends_with(CONNECTION_REFUSED) => {
+            ProbeOutcome::Unknown(failed.message)
+        }
+        Some(Part::Failed(_)) if level >= PROXY_ADDRESS_SINCE => ProbeOutcome::Refused,
+        Some(Part::Failed(_)) => ProbeOutcome::Unknown(format!(
+            "it is closed on the loopback address, and node {node} is too old to try others"
+        )),
+        _ => ProbeOutcome::Unknown(format!("the connection to node {node} was lost")),
     }
 }
 
@@ -212,9 +217,9 @@ mod tests {
             let message = format!("cannot connect: {}", std::io::Error::from_raw_os_error(errno));
             Some(Part::Failed(TunnelFailed { message, exit_code: 1 }))
         };
-        assert_eq!(interpret_reply(failure(111), "a", 3), Answer::Refused);
+        assert_eq!(interpret_reply(failure(111), "a", 3), ProbeOutcome::Refused);
         for (reply, level) in [(failure(111), 2), (failure(110), 3), (None, 3)] {
-            assert!(matches!(interpret_reply(reply, "a", level), Answer::Unknown(_)));
+            assert!(matches!(interpret_reply(reply, "a", level), ProbeOutcome::Unknown(_)));
         }
     }
 }

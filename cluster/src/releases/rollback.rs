@@ -142,7 +142,7 @@ impl Pass<'_> {
         let except: Vec<String> = reverting.iter().map(|index| self.entry(*index).service_id.clone()).collect();
         for blob in self.blobs_to_restore(baseline) {
             match self.validator.restore_blob(self.view(), &blob, &except) {
-                Ok(actions) if !self.draft.has_room_for(&actions) => return false,
+                Ok(actions) if !self.draft.has_capacity_for(&actions) => return false,
                 Ok(actions) => self.draft.apply(actions),
                 Err(error) => {
                     let cause = format!("{} cannot return to version {}: {error}", blob.name, blob.version);

@@ -359,9 +359,9 @@ impl<'a> Judge<'a> {
         let threshold = if is_job { JOB_CRASH_LOOP_FAILURES } else { CRASH_LOOP_FAILURES };
         // A long attempt or an exit with 0 resets `failures`, so the history counts too, as far as it is kept.
         let history_limit = self.view.cluster().map_or(HISTORY_DEFAULT, |cluster| cluster.history_limit());
-        let kept = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
+        let retained = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
         let count = failed.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
-        if count < kept.clamp(1, threshold) {
+        if count < retained.clamp(1, threshold) {
             return false;
         }
         if task.desired_state != TaskState::Running || task.state() > TaskState::Running {

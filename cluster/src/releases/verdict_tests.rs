@@ -8,9 +8,9 @@ use crate::model::{
 use crate::sim::{Fate, SECOND, World, image, replicated};
 use crate::store::update;
 
-fn world_with(spec: ServiceSpec, fate: Fate) -> World {
+fn world_with(spec: ServiceSpec, behavior: Fate) -> World {
     let mut world = World::new(2, 1);
-    world.set_fate("app", fate);
+    world.set_fate("app", behavior);
     world.add_service("web", spec).unwrap();
     world
 }
@@ -61,7 +61,7 @@ fn crash_after(world: &mut World, seconds: i64) {
 fn good_services_of_every_mode_converge() {
     let mut one_shot = replicated(1, "app");
     one_shot.task.restart = Some(on_failure());
-    for (spec, fate) in [
+    for (spec, behavior) in [
         (replicated(3, "app"), Fate::Runs),
         (replicated(0, "app"), Fate::Fails),
         (ServiceSpec { mode: Mode::Global, ..replicated(1, "app") }, Fate::Runs),
@@ -69,15 +69,15 @@ fn good_services_of_every_mode_converge() {
         (job(on_failure()), Fate::Completes),
         (ServiceSpec { mode: Mode::GlobalJob, ..job(on_failure()) }, Fate::Completes),
     ] {
-        assert_eq!(wait(&mut world_with(spec.clone(), fate)).0, ServiceOutcome::Converged, "{spec:?}");
+        assert_eq!(wait(&mut world_with(spec.clone(), behavior)).0, ServiceOutcome::Converged, "{spec:?}");
     }
 }
 
 #[test]
 fn a_new_service_that_keeps_failing_stalls_and_names_a_task() {
-    for fate in [Fate::Fails, Fate::FailsToStart, Fate::IsRejected, Fate::Completes] {
-        let (outcome, detail) = wait(&mut world_with(replicated(2, "app"), fate));
-        assert_eq!(outcome, ServiceOutcome::Stalled, "{fate:?}");
+    for behavior in [Fate::Fails, Fate::FailsToStart, Fate::IsRejected, Fate::Completes] {
+        let (outcome, detail) = wait(&mut world_with(replicated(2, "app"), behavior));
+        assert_eq!(outcome, ServiceOutcome::Stalled, "{behavior:?}");
         assert!(detail.cause.contains("keep failing") && !detail.task_id.is_empty(), "{detail:?}");
     }
 }
@@ -107,13 +107,13 @@ fn a_slow_start_a_long_job_and_an_update_delay_are_not_stalls() {
 #[test]
 fn a_job_may_retry_slowly_or_run_long_after_many_retries() {
     let slow = RestartPolicy { delay_ns: Some(200 * SECOND), ..on_failure() };
-    for (policy, fixed_at, fate, expected) in [
+    for (policy, fixed_at, behavior, expected) in [
         (slow, 300, Fate::Completes, ServiceOutcome::Converged),
         (on_failure(), 100, Fate::Runs, ServiceOutcome::Working),
     ] {
         let (outcome, _) = wait_with(&mut world_with(job(policy), Fate::Fails), |world, second| {
             if second == fixed_at {
-                world.set_fate("app", fate);
+                world.set_fate("app", behavior);
             }
         });
         assert_eq!(outcome, expected);
@@ -175,9 +175,11 @@ fn a_bad_update_ends_with_every_failure_action_and_order() {
 
 #[test]
 fn a_wait_for_a_dependency_stalls_only_if_the_dependency_does() {
-    for (fate, expected) in [(Fate::NeverReady, ServiceOutcome::Working), (Fate::IsRejected, ServiceOutcome::Stalled)] {
+    for (behavior, expected) in
+        [(Fate::NeverReady, ServiceOutcome::Working), (Fate::IsRejected, ServiceOutcome::Stalled)]
+    {
         let mut world = World::new(1, 1);
-        world.set_fate("db", fate);
+        world.set_fate("db", behavior);
         world.add_service("db", replicated(1, "db")).unwrap();
         let condition = crate::model::DependencyCondition::Healthy.into();
         let after = vec![Dependency { service: "db".into(), condition }];

@@ -132,21 +132,25 @@ pub(crate) fn ports_to_open(view: &View, resolved: &Resolved, service: &Service)
 /// where its own spec sent the same routes. The routes of a target share their backends, so it takes none unless one port is
 /// right for them all: a route must never reach a port that another route protected.
 pub(crate) fn serving_port(service: &Service, task: &Task, target: u32) -> Option<u32> {
-    let own = task.endpoint.route_ports.as_slice();
+    let task_ports = task.endpoint.route_ports.as_slice();
     // Without the node, because the endpoint table is not rebuilt when a node's labels change.
-    if own.iter().any(|old| old.port == target) && (own == service.route_ports() || !is_dirty(service, task, None)) {
+    if task_ports.iter().any(|old| old.port == target)
+        && (task_ports == service.route_ports() || !is_dirty(service, task, None))
+    {
         return Some(target);
     }
     let (mut ports, mut has_new_route) = (BTreeSet::new(), false);
-    for wanted in service.route_ports().iter().filter(|wanted| wanted.port == target) {
+    for desired in service.route_ports().iter().filter(|desired| desired.port == target) {
         // Traefik's routers can share a name and differ in their ports.
-        let is_unchanged = own.contains(wanted);
-        let mut same =
-            own.iter().filter(|old| old.route == wanted.route && (!is_unchanged || old.port == target)).peekable();
+        let is_unchanged = task_ports.contains(desired);
+        let mut same = task_ports
+            .iter()
+            .filter(|old| old.route == desired.route && (!is_unchanged || old.port == target))
+            .peekable();
         has_new_route |= same.peek().is_none();
         ports.extend(same.map(|old| old.port));
     }
-    let was_public = |port: u32| own.iter().any(|old| old.port == port && old.is_public);
+    let was_public = |port: u32| task_ports.iter().any(|old| old.port == port && old.is_public);
     match ports.into_iter().at_most_one().ok()? {
         Some(port) => (port == target || !has_new_route || was_public(port)).then_some(port),
         None => was_public(target).then_some(target),

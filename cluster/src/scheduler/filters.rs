@@ -11,7 +11,7 @@ use crate::store::unsupported_field_per_level;
 pub(super) enum RejectReason {
     /// Down, paused or drained.
     NotReady,
-    /// Reservations exceed what is left.
+    /// The reservations exceed the node's free resources.
     Resources,
     /// A constraint is not met, on the node or on its other tasks.
     Constraint,
@@ -55,14 +55,14 @@ pub(super) struct Filter {
 
 impl Filter {
     /// The requirements of `task`.
-    pub(super) fn new(task: &Task, demands: &AffinityRules<'_>) -> Self {
+    pub(super) fn new(task: &Task, affinity_rules: &AffinityRules<'_>) -> Self {
         let placement = &task.spec.placement;
         let constraints = parse_stored_constraints(&placement.constraints);
         let devices = task.spec.container.devices.iter().filter(|device| device.is_named());
         Self {
             service: task.service_id.clone(),
             reserved: task.spec.resources.reservations.clone(),
-            neighbours: demands.constraints_for(task, &constraints),
+            neighbours: affinity_rules.constraints_for(task, &constraints),
             constraints,
             devices: devices.map(|device| device.source.clone()).collect(),
             platforms: placement.platforms.clone(),
@@ -92,7 +92,7 @@ impl Filter {
     /// The constraints that the node does not meet, as they were written.
     pub(super) fn unmet_constraints<'a>(&'a self, info: &'a NodeInfo) -> impl Iterator<Item = &'a str> {
         let of_node = self.constraints.iter().filter(|c| !c.matches(&info.node)).map(Constraint::text);
-        let differs = |n: &&AffinityConstraint| match n.wanted {
+        let differs = |n: &&AffinityConstraint| match n.is_affinity {
             true => !info.runs_any_service_of(&n.services),
             false => n.services.iter().any(|service| info.tasks_including_leaving(service) > 0),
         };
@@ -102,7 +102,7 @@ impl Filter {
     /// Whether services that the task must share a node with have left it, or services that it must avoid have arrived.
     pub(super) fn violates_affinity(&self, info: &NodeInfo) -> bool {
         let mut of_others = self.neighbours.iter().filter(|n| !n.services.contains(&self.service));
-        of_others.any(|n| info.runs_any_service_of(&n.services) != n.wanted)
+        of_others.any(|n| info.runs_any_service_of(&n.services) != n.is_affinity)
     }
 
     /// The devices that the node does not have.
@@ -118,11 +118,14 @@ impl Filter {
 
     fn matches_platform(&self, info: &NodeInfo) -> bool {
         let Some(node) = info.node.platform() else { return true };
-        let same = |a: &str, b: &str| a.is_empty() || b.is_empty() || a.eq_ignore_ascii_case(b);
+        let is_compatible = |a: &str, b: &str| a.is_empty() || b.is_empty() || a.eq_ignore_ascii_case(b);
         self.platforms.is_empty()
             || self.platforms.iter().any(|p| {
-                same(&p.os, &node.os)
-                    && same(&normalize_architecture(&p.architecture), &normalize_architecture(&node.architecture))
+                is_compatible(&p.os, &node.os)
+                    && is_compatible(
+                        &normalize_architecture(&p.architecture),
+                        &normalize_architecture(&node.architecture),
+                    )
             })
     }
 }

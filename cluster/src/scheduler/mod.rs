@@ -1,9 +1,8 @@
 //! The scheduler assigns each PENDING task to a node: of those that pass every filter, the one with the fewest tasks of
 //! the service.
 //!
-//! All tasks of a service version are placed together, over counts kept in memory while deciding, so that thousands
-//! of tasks cost little more than one. A task that can go nowhere keeps the reason in its status. One that runs is moved
-//! only on request: see [`rebalance`].
+//! All tasks of a service version are placed in one batch, using in-memory counts, so that thousands of tasks cost little more than one. An
+//! unschedulable task records the reason in its status. A running task is moved only on request: see [`rebalance`].
 
 mod existing_data;
 mod filters;
@@ -42,7 +41,7 @@ const REASON_REFRESH_INTERVAL_NS: i64 = 30 * SECOND_NS;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PlacementHints {
     /// The nodes that have the image.
-    pub having: BTreeSet<NodeId>,
+    pub nodes_with_image: BTreeSet<NodeId>,
     /// CPU demand of each node, in quarters of its capacity.
     pub busy: Arc<BTreeMap<NodeId, u32>>,
 }
@@ -55,13 +54,13 @@ pub(crate) type HintSource = Arc<dyn Fn(&str) -> PlacementHints + Send + Sync>;
 pub(crate) struct Scheduler {
     reader: ChangeReader,
     survey: NodeInfoCache,
-    hearsay: Option<HintSource>,
+    hint_source: Option<HintSource>,
 }
 
 impl Scheduler {
     /// A scheduler that uses the placement hints reported by nodes.
-    pub(crate) fn with_hints(hearsay: HintSource) -> Self {
-        Self { hearsay: Some(hearsay), ..Self::default() }
+    pub(crate) fn with_hints(hint_source: HintSource) -> Self {
+        Self { hint_source: Some(hint_source), ..Self::default() }
     }
 }
 
@@ -78,39 +77,40 @@ impl Reconciler for Scheduler {
         if groups.is_empty() {
             return Decision::default();
         }
-        let demands = AffinityRules::new(view);
-        let (hearsay, taken) = (self.hearsay.as_ref(), BTreeSet::new());
-        let mut round = SchedulingPass { demands, nodes, hearsay, now_ns, taken, decision: Decision::default() };
+        let affinity_rules = AffinityRules::new(view);
+        let (hint_source, used_nodes) = (self.hint_source.as_ref(), BTreeSet::new());
+        let mut pass =
+            SchedulingPass { affinity_rules, nodes, hint_source, now_ns, used_nodes, decision: Decision::default() };
         let is_short = groups.values().flatten().any(|task| !task.status.err.is_empty());
-        let mut kept = if is_short { find_tasks_awaiting_successors(view) } else { Vec::new() };
+        let mut reserving = if is_short { find_tasks_awaiting_successors(view) } else { Vec::new() };
         for ((claim, ..), tasks) in groups {
             if claim >= SchedulingPriority::Displaced {
-                round.reserve_capacity_of(std::mem::take(&mut kept));
+                pass.reserve_capacity_of(std::mem::take(&mut reserving));
             }
             let Some(first) = tasks.first() else { continue };
-            let filter = Filter::new(first, &round.demands);
+            let filter = Filter::new(first, &pass.affinity_rules);
             let service = view.services().get(&first.service_id).map(AsRef::as_ref);
             let existing = service.map(|service| nodes_with_existing_data(view, service)).unwrap_or_default();
             let (bound, mut free): (Vec<&Task>, Vec<&Task>) =
                 tasks.into_iter().partition(|task| required_node(view, service, task, &existing).is_some());
             let moving = OnceCell::new();
             for task in bound {
-                let other = round
+                let other = pass
                     .find_fallback_node(service, task, &filter, &moving)
                     .filter(|_| !existing.contains_key(&task.slot));
                 let node = other.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task, &existing));
-                round.assign_to_bound_node(task, node, &filter);
+                pass.assign_to_bound_node(task, node, &filter);
             }
             if claim == SchedulingPriority::Succeeds {
-                kept.extend(round.defer_until_predecessor_stops(&mut free, &filter));
+                reserving.extend(pass.defer_until_predecessor_stops(&mut free, &filter));
             }
             let followers = service
                 .filter(|_| matches!(claim, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
-                .map(|it| round.demands.services_with_affinity_to(it));
-            round.place_tasks(free, &filter, followers.unwrap_or_default());
+                .map(|it| pass.affinity_rules.services_with_affinity_to(it));
+            pass.place_tasks(free, &filter, followers.unwrap_or_default());
         }
-        let SchedulingPass { taken, decision, .. } = round;
-        self.survey.mark_nodes_stale(taken);
+        let SchedulingPass { used_nodes, decision, .. } = pass;
+        self.survey.mark_nodes_stale(used_nodes);
         decision
     }
 }
@@ -127,15 +127,15 @@ enum SchedulingPriority {
 
 /// The pending tasks in groups of equivalent ones, in scheduling order.
 fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId, u64), Vec<&Task>> {
-    let (mut groups, mut left) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
+    let (mut groups, mut predecessors) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned_tasks().filter(|task| task.state() == TaskState::Pending && task.is_desired_to_run()) {
-        let left: &BTreeMap<TaskSlot, &Task> = left.entry(&task.service_id).or_insert_with(|| {
-            let former = view
+        let predecessors: &BTreeMap<TaskSlot, &Task> = predecessors.entry(&task.service_id).or_insert_with(|| {
+            let previous = view
                 .tasks_of_service(&task.service_id)
                 .filter(|it| !it.is_desired_to_run() && it.keeps_reservation_for_successor());
-            let mut former: Vec<&Task> = former.map(AsRef::as_ref).collect();
-            former.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
-            former.into_iter().map(|it| (it.task_slot(), it)).collect()
+            let mut previous: Vec<&Task> = previous.map(AsRef::as_ref).collect();
+            previous.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
+            previous.into_iter().map(|it| (it.task_slot(), it)).collect()
         });
         let claim = match view
             .services()
@@ -143,7 +143,7 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
             .and_then(|service| service.node_holding_slot_volumes(task.slot))
         {
             Some(_) => SchedulingPriority::HasVolumes,
-            None => match left.get(&task.task_slot()) {
+            None => match predecessors.get(&task.task_slot()) {
                 Some(last) if view.node_of(last).is_some_and(|node| node.may_take_tasks()) => {
                     SchedulingPriority::Succeeds
                 }
@@ -158,21 +158,21 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
 
 /// The tasks whose replacements have been created and await address allocation.
 fn find_tasks_awaiting_successors(view: &View) -> Vec<&Task> {
-    let mut coming: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
+    let mut upcoming: BTreeMap<&ServiceId, BTreeSet<TaskSlot>> = BTreeMap::new();
     for task in view.unassigned_tasks().filter(|it| it.state() == TaskState::New && it.is_desired_to_run()) {
         if task.status.err.is_empty() {
-            coming.entry(&task.service_id).or_default().insert(task.task_slot());
+            upcoming.entry(&task.service_id).or_default().insert(task.task_slot());
         }
     }
     let mut last: BTreeMap<(&ServiceId, TaskSlot), &Task> = BTreeMap::new();
-    for (service, places) in coming {
+    for (service, slots) in upcoming {
         for task in view
             .tasks_of_service(service)
-            .filter(|it| it.keeps_reservation_for_successor() && places.contains(&it.task_slot()))
+            .filter(|it| it.keeps_reservation_for_successor() && slots.contains(&it.task_slot()))
         {
-            let place = (service, task.task_slot());
-            if last.get(&place).is_none_or(|other| other.creation_order_key() < task.creation_order_key()) {
-                last.insert(place, task);
+            let key = (service, task.task_slot());
+            if last.get(&key).is_none_or(|other| other.creation_order_key() < task.creation_order_key()) {
+                last.insert(key, task);
             }
         }
     }
@@ -181,12 +181,12 @@ fn find_tasks_awaiting_successors(view: &View) -> Vec<&Task> {
 
 /// The inputs and decisions of one scheduling pass.
 struct SchedulingPass<'a> {
-    demands: AffinityRules<'a>,
+    affinity_rules: AffinityRules<'a>,
     nodes: &'a mut BTreeMap<NodeId, NodeInfo>,
-    hearsay: Option<&'a HintSource>,
+    hint_source: Option<&'a HintSource>,
     now_ns: i64,
     /// Nodes that were assigned a task or have capacity reserved for one.
-    taken: BTreeSet<NodeId>,
+    used_nodes: BTreeSet<NodeId>,
     decision: Decision,
 }
 
@@ -196,7 +196,7 @@ impl<'a> SchedulingPass<'a> {
         for task in tasks {
             let Some(info) = self.nodes.get_mut(&task.node_id) else { continue };
             info.reserve_for_successor(task);
-            self.taken.insert(task.node_id.clone());
+            self.used_nodes.insert(task.node_id.clone());
         }
     }
 
@@ -211,7 +211,7 @@ impl<'a> SchedulingPass<'a> {
         let is_full = |info: &NodeInfo| {
             matches!(filter.reject_reason(info), Some(RejectReason::Resources | RejectReason::HostPort))
         };
-        let all = self.demands.view.tasks_of_service(&filter.service).map(|it| &**it);
+        let all = self.affinity_rules.view.tasks_of_service(&filter.service).map(|it| &**it);
         let stopping = all.filter(|it| !it.is_desired_to_run() && it.is_on_its_node() && slots.contains(&it.slot));
         let filling: Vec<&Task> = stopping.filter(|it| self.nodes.get(&it.node_id).is_some_and(is_full)).collect();
         let filled: BTreeSet<u64> = filling.iter().map(|it| it.slot).collect();
@@ -236,11 +236,11 @@ impl<'a> SchedulingPass<'a> {
             return None;
         }
         let moving = moving.get_or_init(|| {
-            let all = self.demands.view.tasks_of_service(&task.service_id);
+            let all = self.affinity_rules.view.tasks_of_service(&task.service_id);
             all.filter(|it| it.is_desired_to_run() && it.is_moving_to_other_node()).map(|it| it.slot).collect()
         });
         if moving.contains(&task.slot) {
-            // A move is to that node or to none.
+            // A task that is being moved goes to its target node or nowhere.
             return None;
         }
         let fitting = self
@@ -263,11 +263,11 @@ impl<'a> SchedulingPass<'a> {
                 &mut self.decision,
             );
         };
-        if let Some((reason, text)) = volumes::wait_reason(self.demands.view, task, &info.node) {
+        if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &info.node) {
             // It can run nowhere else, so no other task may take its room meanwhile.
             if filter.reject_reason(info).is_none() {
                 info.account_for_task(task);
-                self.taken.insert(info.node.id.clone());
+                self.used_nodes.insert(info.node.id.clone());
             }
             set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
         } else if filter.reject_reason(info).is_some() {
@@ -276,9 +276,9 @@ impl<'a> SchedulingPass<'a> {
                 reason = format!("its volumes are on {}: {reason}", info.node.hostname());
             }
             set_pending_reason(task, TaskReason::NoSuitableNode, &reason, self.now_ns, &mut self.decision);
-        } else if let Some(assigned) = assign_task(self.demands.view, task, info, self.now_ns) {
+        } else if let Some(assigned) = assign_task(self.affinity_rules.view, task, info, self.now_ns) {
             info.account_for_task(&assigned);
-            self.taken.insert(info.node.id.clone());
+            self.used_nodes.insert(info.node.id.clone());
             self.decision.push_action(update(assigned));
         }
     }
@@ -286,10 +286,12 @@ impl<'a> SchedulingPass<'a> {
     /// `followers` were co-located with the tasks being replaced, so they are no reason to prefer an emptier node.
     fn place_tasks(&mut self, mut tasks: Vec<&Task>, filter: &Filter, followers: Vec<ServiceId>) {
         let Some(first) = tasks.first() else { return };
-        let merits = self.hearsay.map(|heard| heard(&first.spec.container.image)).unwrap_or_default();
-        let mut taste = build_ranking_preferences(&self.demands, first, merits);
-        taste.pulls.extend((!followers.is_empty()).then_some(AffinityPreference { services: followers, weight: 1 }));
-        let mut queue = rank::NodeQueue::new(first, self.nodes, filter, taste, tasks.len());
+        let hints = self.hint_source.map(|hints_for| hints_for(&first.spec.container.image)).unwrap_or_default();
+        let mut preferences = build_ranking_preferences(&self.affinity_rules, first, hints);
+        preferences
+            .pulls
+            .extend((!followers.is_empty()).then_some(AffinityPreference { services: followers, weight: 1 }));
+        let mut queue = rank::NodeQueue::new(first, self.nodes, filter, preferences, tasks.len());
         tasks.sort_by(|a, b| (a.slot, &a.id).cmp(&(b.slot, &b.id)));
         let mut reason = None;
         for task in tasks {
@@ -298,40 +300,46 @@ impl<'a> SchedulingPass<'a> {
                 set_pending_reason(task, TaskReason::NoSuitableNode, reason, self.now_ns, &mut self.decision);
                 continue;
             };
-            if let Some((reason, text)) = volumes::wait_reason(self.demands.view, task, &info.node) {
+            if let Some((reason, text)) = volumes::wait_reason(self.affinity_rules.view, task, &info.node) {
                 queue.record_placement(info);
                 set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
                 continue;
             }
-            let Some(assigned) = assign_task(self.demands.view, task, info, self.now_ns) else { continue };
+            let Some(assigned) = assign_task(self.affinity_rules.view, task, info, self.now_ns) else { continue };
             info.account_for_task(&assigned);
-            self.taken.insert(info.node.id.clone());
+            self.used_nodes.insert(info.node.id.clone());
             queue.record_placement(info);
             self.decision.push_action(update(assigned));
         }
     }
 }
 
-/// The node on which it has to be. A node that was removed has taken its volumes along.
+/// The node on which the task must run. A removed node does not count: its volumes went with it.
 fn required_node<'a>(
     view: &'a View,
     service: Option<&'a Service>,
     task: &'a Task,
     existing: &SlotNodes<'a>,
 ) -> Option<&'a str> {
-    let given = |node: &'a NodeId| Some(node.as_str()).filter(|node| !node.is_empty());
+    let non_empty = |node: &'a NodeId| Some(node.as_str()).filter(|node| !node.is_empty());
     let of_slot = || service?.node_holding_slot_volumes(task.slot).or(existing.get(&task.slot).copied());
     // The allocator may prefer the node of the previous task, from which the volumes have since moved.
-    given(&task.node_id)
+    non_empty(&task.node_id)
         .or_else(|| view.node_with_earlier_volumes(service?, task))
         .or_else(|| of_slot().filter(|node| view.nodes().contains_key(*node)))
-        .or_else(|| given(&task.preferred_node))
+        .or_else(|| non_empty(&task.preferred_node))
 }
 
-fn build_ranking_preferences(demands: &AffinityRules<'_>, task: &Task, merits: PlacementHints) -> RankingPreferences {
-    let packed_by = demands.view.uses_binpack_placement(&task.spec).then(|| task.spec.resources.reservations.clone());
-    let avoided = volumes::nodes_with_superseded_copies(demands.view, task).into_iter().map(NodeId::from).collect();
-    RankingPreferences { pulls: demands.preferences_for(task), packed_by, merits, avoided }
+fn build_ranking_preferences(
+    affinity_rules: &AffinityRules<'_>,
+    task: &Task,
+    hints: PlacementHints,
+) -> RankingPreferences {
+    let packed_by =
+        affinity_rules.view.uses_binpack_placement(&task.spec).then(|| task.spec.resources.reservations.clone());
+    let avoided =
+        volumes::nodes_with_superseded_copies(affinity_rules.view, task).into_iter().map(NodeId::from).collect();
+    RankingPreferences { pulls: affinity_rules.preferences_for(task), packed_by, hints, avoided }
 }
 
 fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
@@ -369,8 +377,8 @@ mod tests {
     use crate::model::{Node, NodeState, NodeStatus, TaskStatus};
     use crate::store::create;
 
-    /// Where a task goes, if the first of three nodes has another one already.
-    fn chosen(having: &[&str], busy: &[(&str, u32)]) -> String {
+    /// The node chosen for a task, when the first of three nodes already has another task.
+    fn chosen(nodes_with_image: &[&str], busy: &[(&str, u32)]) -> String {
         let ready = || NodeStatus { state: NodeState::Ready, ..NodeStatus::default() };
         let nodes = ["a", "b", "c"].map(|id| create(Node { id: id.into(), status: ready(), ..Node::default() }));
         let task = |id: &str, state, node: &str| {
@@ -381,11 +389,11 @@ mod tests {
         let tasks = [task("old", TaskState::Running, "a"), task("new", TaskState::Pending, "")];
         let (mut view, actions) = (View::default(), nodes.into_iter().chain(tasks).collect());
         view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, 1).unwrap();
-        let merits = PlacementHints {
-            having: having.iter().map(|id| (*id).into()).collect(),
+        let hints = PlacementHints {
+            nodes_with_image: nodes_with_image.iter().map(|id| (*id).into()).collect(),
             busy: Arc::new(busy.iter().map(|(id, quarters)| ((*id).into(), *quarters)).collect()),
         };
-        let mut scheduler = Scheduler::with_hints(Arc::new(move |_| merits.clone()));
+        let mut scheduler = Scheduler::with_hints(Arc::new(move |_| hints.clone()));
         for unit in scheduler.decide(&view.clone(), 1, &mut String::new).changes {
             view.apply_transaction(&StoreTransaction { actions: unit, ..StoreTransaction::default() }, 2).unwrap();
         }
@@ -393,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn of_equal_nodes_one_that_has_the_image_is_chosen_then_one_that_is_idle() {
+    fn scheduler_breaks_ties_by_cached_image_then_by_load() {
         assert_eq!(chosen(&[], &[]), "b");
         assert_eq!(chosen(&["c"], &[("c", 9)]), "c");
         assert_eq!(chosen(&[], &[("b", 1)]), "c");
@@ -401,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_not_walked_for_each_task_that_its_preferred_node_refuses() {
+    fn scheduler_does_not_rescan_service_per_task_if_preferred_node_is_down() {
         let walks = |tasks: u64| {
             let status = NodeStatus { state: NodeState::Down, ..NodeStatus::default() };
             let node = create(Node { id: "a".into(), status, ..Node::default() });

@@ -19,7 +19,7 @@ pub(super) struct AffinityConstraint {
     /// The matching services; any one of them counts.
     pub services: Vec<ServiceId>,
     /// True for affinity, false for anti-affinity.
-    pub wanted: bool,
+    pub is_affinity: bool,
 }
 
 /// A preference for nodes that run a service, weighted in number of tasks.
@@ -44,24 +44,24 @@ impl<'a> AffinityRules<'a> {
     }
 
     /// A task's own affinity constraints, plus other services' anti-affinity to it: anti-affinity is symmetric.
-    pub(super) fn constraints_for(&self, task: &Task, own: &[Constraint]) -> Vec<AffinityConstraint> {
+    pub(super) fn constraints_for(&self, task: &Task, task_constraints: &[Constraint]) -> Vec<AffinityConstraint> {
         let mut found = Vec::new();
-        for rule in own.iter().filter(|rule| rule.is_service_constraint()) {
-            let mut wanted = false;
+        for rule in task_constraints.iter().filter(|rule| rule.is_service_constraint()) {
+            let mut is_affinity = false;
             let mut services = Vec::new();
             for service in self.live_services() {
-                if let Some((is_meant, must_be_there)) = rule.service_affinity(service) {
-                    wanted = must_be_there;
-                    services.extend(is_meant.then(|| service.id.clone()));
+                if let Some((is_match, must_colocate)) = rule.service_affinity(service) {
+                    is_affinity = must_colocate;
+                    services.extend(is_match.then(|| service.id.clone()));
                 }
             }
-            found.push(AffinityConstraint { text: rule.text().to_owned(), services, wanted });
+            found.push(AffinityConstraint { text: rule.text().to_owned(), services, is_affinity });
         }
         let Some(service) = self.view.services().get(&task.service_id) else { return found };
         for (other, rule) in self.all.iter().filter(|(other, _)| other.id != service.id) {
             if rule.service_affinity(service) == Some((true, false)) {
                 let text = format!("{} of service {}", rule.text(), other.name());
-                found.push(AffinityConstraint { text, services: vec![other.id.clone()], wanted: false });
+                found.push(AffinityConstraint { text, services: vec![other.id.clone()], is_affinity: false });
             }
         }
         found
@@ -70,19 +70,23 @@ impl<'a> AffinityRules<'a> {
     /// The other services with a required or preferred affinity to this one.
     pub(super) fn services_with_affinity_to(&self, service: &Service) -> Vec<ServiceId> {
         let demanding = self.all.iter().filter(|(_, rule)| rule.service_affinity(service) == Some((true, true)));
-        let wishes = |other: &&Service| {
+        let has_preference = |other: &&Service| {
             let mut affinities = other.spec.task.placement.affinities.iter();
             affinities.any(|affinity| affinity.weight > 0 && constraints::matches_service(service, &affinity.service))
         };
-        let all = demanding.map(|(other, _)| *other).chain(self.live_services().filter(wishes));
+        let all = demanding.map(|(other, _)| *other).chain(self.live_services().filter(has_preference));
         all.filter(|other| other.id != service.id).map(|other| other.id.clone()).collect()
     }
 
     /// A task's weighted affinity preferences.
     pub(super) fn preferences_for(&self, task: &Task) -> Vec<AffinityPreference> {
         let pull = |affinity: &crate::model::Affinity| {
-            let meant = self.live_services().filter(|service| constraints::matches_service(service, &affinity.service));
-            AffinityPreference { services: meant.map(|service| service.id.clone()).collect(), weight: affinity.weight }
+            let matching =
+                self.live_services().filter(|service| constraints::matches_service(service, &affinity.service));
+            AffinityPreference {
+                services: matching.map(|service| service.id.clone()).collect(),
+                weight: affinity.weight,
+            }
         };
         task.spec.placement.affinities.iter().map(pull).collect()
     }

@@ -22,7 +22,7 @@ pub(crate) struct NodeInfo {
     pub node: Arc<Node>,
     /// Total minus reserved.
     pub available: FreeResources,
-    /// Tasks that are meant to run.
+    /// The number of tasks that are desired to run.
     pub tasks: usize,
     /// Task counts by service. Never iterated, but looked up on every node for every service being placed.
     by_service: HashMap<ServiceId, usize>,
@@ -40,17 +40,17 @@ impl NodeInfo {
         self.node.may_take_tasks()
     }
 
-    /// Whether this version of the service keeps failing there.
+    /// Whether this version of the service keeps failing on the node.
     pub(crate) fn has_repeated_service_failures(&self, service: &ServiceId, version: u64) -> bool {
         self.failures.get(&(service.clone(), version)).is_some_and(|count| *count >= FAILURES_MAX)
     }
 
-    /// Whether tasks of one of the services are meant to run there.
+    /// Whether a task of any of the services is desired to run on the node.
     pub(crate) fn runs_any_service_of(&self, services: &[ServiceId]) -> bool {
         services.iter().any(|service| self.service_task_count(service) > 0)
     }
 
-    /// Tasks of the service that are meant to run there.
+    /// The number of the service's tasks that are desired to run on the node.
     pub(crate) fn service_task_count(&self, service: &str) -> usize {
         self.by_service.get(service).copied().unwrap_or(0)
     }
@@ -104,9 +104,9 @@ pub(crate) struct NodeInfoCache {
 
 impl NodeInfoCache {
     /// Marks the nodes that changed since the last call as stale.
-    pub(super) fn mark_changed_nodes_stale(&mut self, news: Option<ViewChanges>) {
-        self.stale = self.stale.take().zip(news).map(|(mut stale, news)| {
-            stale.extend(news.nodes);
+    pub(super) fn mark_changed_nodes_stale(&mut self, changes: Option<ViewChanges>) {
+        self.stale = self.stale.take().zip(changes).map(|(mut stale, changes)| {
+            stale.extend(changes.nodes);
             stale
         });
     }
@@ -123,7 +123,7 @@ impl NodeInfoCache {
         match self.stale.replace(BTreeSet::new()) {
             None => self.nodes = collect_node_infos(view, now_ns),
             Some(mut stale) => {
-                // Failures are forgotten with time.
+                // Failures expire over time, so nodes with failures are always refreshed.
                 let failing = self.nodes.values().filter(|info| !info.failures.is_empty());
                 stale.extend(failing.map(|info| info.node.id.clone()));
                 for id in stale {
@@ -159,7 +159,7 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
         if task.state() >= TaskState::Assigned {
             info.account_for_task(task);
         }
-        // The orchestrator has yet to say whether another follows it.
+        // The orchestrator has not decided yet whether this task gets a successor.
         if task.state() > TaskState::Running && task.is_desired_to_run() && task.keeps_reservation_for_successor() {
             info.reserve_for_successor(task);
         }

@@ -31,7 +31,7 @@ pub(super) struct RankingPreferences {
     /// The reservation used for bin packing, if tasks are packed.
     pub packed_by: Option<Resources>,
     /// Hints that break ties between otherwise equal nodes.
-    pub merits: PlacementHints,
+    pub hints: PlacementHints,
     /// When tasks are spread, these nodes come after all others that run as many tasks of the service.
     pub avoided: BTreeSet<NodeId>,
 }
@@ -49,7 +49,7 @@ struct SpreadBranch {
     /// The service's task count on these nodes.
     tasks: usize,
     /// Child branches, by the next preference's value.
-    below: BTreeMap<String, SpreadBranch>,
+    children: BTreeMap<String, SpreadBranch>,
     /// The child branches that have queued nodes, with their task counts.
     order: BTreeSet<(usize, String)>,
     /// The queued nodes, if this is a leaf.
@@ -57,28 +57,28 @@ struct SpreadBranch {
 }
 
 impl SpreadBranch {
-    /// Whether a node with this score may be among the `most` best at the end of `path`.
-    fn may_rank_among_best(&self, path: &[String], score: &Score, most: usize) -> bool {
-        let end = path.iter().try_fold(self, |branch, value| branch.below.get(value));
-        let worst = end.filter(|end| end.nodes.len() >= most).and_then(|end| end.nodes.last());
+    /// Whether a node with this score may be among the `limit` best at the end of `path`.
+    fn may_rank_among_best(&self, path: &[String], score: &Score, limit: usize) -> bool {
+        let end = path.iter().try_fold(self, |branch, value| branch.children.get(value));
+        let worst = end.filter(|end| end.nodes.len() >= limit).and_then(|end| end.nodes.last());
         worst.is_none_or(|(worst, ..)| score <= worst)
     }
 
-    /// Counts a node's tasks, and queues it if it is among the `most` best at the end of `path`.
-    fn add_node(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, most: usize) {
+    /// Counts a node's tasks, and queues it if it is among the `limit` best at the end of `path`.
+    fn add_node(&mut self, path: &[String], tasks: usize, node: Option<Candidate>, limit: usize) {
         self.tasks += tasks;
         let Some((value, rest)) = path.split_first() else {
             self.nodes.extend(node);
-            if self.nodes.len() > most {
+            if self.nodes.len() > limit {
                 self.nodes.pop_last();
             }
             return;
         };
-        let below = self.below.entry(value.clone()).or_default();
-        self.order.remove(&(below.tasks, value.clone()));
-        below.add_node(rest, tasks, node, most);
-        if !below.is_empty() {
-            self.order.insert((below.tasks, value.clone()));
+        let child = self.children.entry(value.clone()).or_default();
+        self.order.remove(&(child.tasks, value.clone()));
+        child.add_node(rest, tasks, node, limit);
+        if !child.is_empty() {
+            self.order.insert((child.tasks, value.clone()));
         }
     }
 
@@ -88,7 +88,7 @@ impl SpreadBranch {
 
     /// The best node of the branch with the fewest tasks.
     fn best_node(&self) -> Option<&Candidate> {
-        self.nodes.first().or_else(|| self.below.get(&self.order.first()?.1)?.best_node())
+        self.nodes.first().or_else(|| self.children.get(&self.order.first()?.1)?.best_node())
     }
 
     /// Removes and returns [`SpreadBranch::best_node`].
@@ -97,24 +97,24 @@ impl SpreadBranch {
             return Some(node);
         }
         let (tasks, value) = self.order.pop_first()?;
-        let below = self.below.get_mut(&value)?;
-        let best = below.pop_best_node();
-        if !below.is_empty() {
+        let child = self.children.get_mut(&value)?;
+        let best = child.pop_best_node();
+        if !child.is_empty() {
             self.order.insert((tasks, value));
         }
         best
     }
 
-    /// The best node that beats a task's current node. `path` leads to the current node, and `own` is its score without
+    /// The best node that beats a task's current node. `path` leads to the current node, and `current` is its score without
     /// that task.
-    fn find_better_node(&self, path: &[String], own: &Candidate) -> Option<&Candidate> {
+    fn find_better_node(&self, path: &[String], current: &Candidate) -> Option<&Candidate> {
         let Some((value, rest)) = path.split_first() else {
-            return self.nodes.iter().find(|(.., id)| *id != own.2).filter(|(score, ..)| *score < own.0);
+            return self.nodes.iter().find(|(.., id)| *id != current.2).filter(|(score, ..)| *score < current.0);
         };
-        let below = self.below.get(value)?;
+        let child = self.children.get(value)?;
         match self.order.iter().find(|(_, other)| other != value) {
-            Some((tasks, other)) if tasks + 1 < below.tasks => self.below.get(other)?.best_node(),
-            _ => below.find_better_node(rest, own),
+            Some((tasks, other)) if tasks + 1 < child.tasks => self.children.get(other)?.best_node(),
+            _ => child.find_better_node(rest, current),
         }
     }
 
@@ -122,7 +122,7 @@ impl SpreadBranch {
     fn task_counts_along_path(&self, path: &[String]) -> Vec<usize> {
         let mut branch = Some(self);
         let mut step = |value: &String| {
-            branch = branch?.below.get(value);
+            branch = branch?.children.get(value);
             branch.map(|branch| branch.tasks)
         };
         path.iter().map_while(&mut step).collect()
@@ -141,11 +141,12 @@ impl<'a> NodeQueue<'a> {
     ) -> Self {
         let mut queue = Self { task, taste, root: SpreadBranch::default() };
         for info in nodes.values() {
-            let (path, own) = (queue.spread_preference_values(info), info.service_task_count(&task.service_id));
-            let score = queue.score_node(info, own, 0);
+            let (path, service_tasks) =
+                (queue.spread_preference_values(info), info.service_task_count(&task.service_id));
+            let score = queue.score_node(info, service_tasks, 0);
             let is_fit = queue.root.may_rank_among_best(&path, &score, tasks) && filter.reject_reason(info).is_none();
             let candidate = is_fit.then(|| queue.candidate_with_score(info, score));
-            queue.root.add_node(&path, own, candidate, tasks);
+            queue.root.add_node(&path, service_tasks, candidate, tasks);
         }
         queue
     }
@@ -164,13 +165,14 @@ impl<'a> NodeQueue<'a> {
 
     /// Scores the node as if it ran `tasks` tasks of the group, which is `fewer` less than it does.
     fn score_node(&self, info: &NodeInfo, tasks: usize, fewer: usize) -> Score {
-        let own = &self.task.service_id;
+        let this_service = &self.task.service_id;
         // Not a filter: a service can become a route's target without a change of its spec, and must keep running.
         let is_unrouted = !self.task.endpoint.route_ports.is_empty() && !info.node.supports_routes();
-        let faulty = is_unrouted || info.has_repeated_service_failures(own, self.task.spec_version);
-        let is_there =
-            |service: &ServiceId| if service == own { tasks > 0 } else { info.service_task_count(service) > 0 };
-        let pulls = self.taste.pulls.iter().filter(|pull| pull.services.iter().any(is_there));
+        let faulty = is_unrouted || info.has_repeated_service_failures(this_service, self.task.spec_version);
+        let runs_on_node = |service: &ServiceId| {
+            if service == this_service { tasks > 0 } else { info.service_task_count(service) > 0 }
+        };
+        let pulls = self.taste.pulls.iter().filter(|pull| pull.services.iter().any(runs_on_node));
         let pull: i64 = pulls.map(|pull| pull.weight).sum();
         match &self.taste.packed_by {
             Some(reserved) => {
@@ -197,9 +199,9 @@ impl<'a> NodeQueue<'a> {
     }
 
     fn candidate_with_score(&self, info: &NodeInfo, score: Score) -> Candidate {
-        let (id, merits) = (&info.node.id, &self.taste.merits);
-        let ease = (!merits.having.contains(id), merits.busy.get(id).copied().unwrap_or(0));
-        (score, ease, id.clone())
+        let (id, hints) = (&info.node.id, &self.taste.hints);
+        let tie_breaker = (!hints.nodes_with_image.contains(id), hints.busy.get(id).copied().unwrap_or(0));
+        (score, tie_breaker, id.clone())
     }
 
     /// The best node left; it is out of the queue until [`NodeQueue::record_placement`].
@@ -231,8 +233,8 @@ impl<'a> NodeQueue<'a> {
     /// A better node for one of this node's tasks, and that task's current imbalance.
     pub(super) fn find_better_node(&self, info: &NodeInfo) -> Option<(Imbalance, NodeId)> {
         let path = self.spread_preference_values(info);
-        let own = self.build_candidate(info, 1);
-        let (.., to) = self.root.find_better_node(&path, &own)?;
-        Some(((self.root.task_counts_along_path(&path), own.0), to.clone()))
+        let current = self.build_candidate(info, 1);
+        let (.., to) = self.root.find_better_node(&path, &current)?;
+        Some(((self.root.task_counts_along_path(&path), current.0), to.clone()))
     }
 }

@@ -44,41 +44,45 @@ pub(super) fn strip_reason_details(reason: &str) -> String {
 }
 
 fn describe_reason(filter: &Filter, refusal: RejectReason, nodes: &[&NodeInfo]) -> String {
-    let on = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
+    let node_count = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
     match refusal {
         RejectReason::NotReady => {
             let states = count_by_frequency(nodes.iter().map(|info| unavailability_label(&info.node)));
             let states: Vec<String> = states.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
-            format!("{on} not available for new tasks ({})", states.join(", "))
+            format!("{node_count} not available for new tasks ({})", states.join(", "))
         }
-        RejectReason::Resources => format!("insufficient resources on {on} ({})", describe_shortages(filter, nodes)),
+        RejectReason::Resources => {
+            format!("insufficient resources on {node_count} ({})", describe_shortages(filter, nodes))
+        }
         RejectReason::Constraint => {
             let unmet = count_by_frequency(nodes.iter().flat_map(|info| filter.unmet_constraints(info)));
             let unmet = unmet.into_iter().take(LISTED_MAX).map(|(text, count)| format!("{text} on {count}"));
-            format!("scheduling constraints not satisfied on {on} ({})", unmet.collect::<Vec<_>>().join(", "))
+            format!("scheduling constraints not satisfied on {node_count} ({})", unmet.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Device => {
             let missing = count_by_frequency(nodes.iter().flat_map(|info| filter.missing_devices(info)));
             let missing = missing.into_iter().take(LISTED_MAX).map(|(name, count)| format!("{name} on {count}"));
-            format!("devices missing on {on} ({})", missing.collect::<Vec<_>>().join(", "))
+            format!("devices missing on {node_count} ({})", missing.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Platform => {
             let name = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
             let platforms: Vec<String> = filter.platforms.iter().map(name).collect();
-            format!("unsupported platform on {on} (the image is for {})", platforms.join(", "))
+            format!("unsupported platform on {node_count} (the image is for {})", platforms.join(", "))
         }
         RejectReason::Release => {
             let unknown = count_by_frequency(nodes.iter().filter_map(|info| filter.unsupported_feature(info)));
             let unknown: Vec<&str> = unknown.into_iter().map(|(part, _)| part).collect();
-            format!("outdated release of skep on {on} (without {})", unknown.join(", "))
+            format!("outdated release of skep on {node_count} (without {})", unknown.join(", "))
         }
         RejectReason::HostPort => {
             let is_taken = |port| nodes.iter().any(|info| info.host_ports.contains(port));
-            let taken = filter.host_ports.iter().filter(|port| is_taken(*port));
-            let taken: Vec<String> = taken.map(|(_, port)| port.to_string()).collect();
-            format!("host-mode port already in use on {on} ({})", taken.join(", "))
+            let used_ports = filter.host_ports.iter().filter(|port| is_taken(*port));
+            let used_ports: Vec<String> = used_ports.map(|(_, port)| port.to_string()).collect();
+            format!("host-mode port already in use on {node_count} ({})", used_ports.join(", "))
         }
-        RejectReason::MaxReplicas => format!("max replicas per node limit exceed ({} on {on})", filter.max_replicas),
+        RejectReason::MaxReplicas => {
+            format!("max replicas per node limit exceed ({} on {node_count})", filter.max_replicas)
+        }
     }
 }
 
@@ -104,22 +108,22 @@ fn unavailability_label(node: &Node) -> &'static str {
 
 /// For each insufficient resource kind, describes the amount needed and the node that has the most.
 fn describe_shortages(filter: &Filter, nodes: &[&NodeInfo]) -> String {
-    let mut most: BTreeMap<ResourceKind, (i64, i64, &NodeInfo)> = BTreeMap::new();
+    let mut most_free: BTreeMap<ResourceKind, (i64, i64, &NodeInfo)> = BTreeMap::new();
     for info in nodes {
         for (kind, needed) in info.available.find_resource_shortages(&filter.reserved) {
             let free = info.available.free_amount(&kind);
-            let best = most.entry(kind).or_insert((needed, free, info));
+            let best = most_free.entry(kind).or_insert((needed, free, info));
             if free > best.1 {
                 *best = (needed, free, info);
             }
         }
     }
-    let told = most.into_iter().map(|(kind, (needed, free, info))| {
+    let descriptions = most_free.into_iter().map(|(kind, (needed, free, info))| {
         let node = if info.node.hostname().is_empty() { &*info.node.id } else { info.node.hostname() };
         let (needed, free) = (format_amount(&kind, needed), format_amount(&kind, free.max(0)));
         format!("{}: needs {needed}, most free {free} on {node}", resource_name(&kind))
     });
-    told.collect::<Vec<_>>().join("; ")
+    descriptions.collect::<Vec<_>>().join("; ")
 }
 
 fn resource_name(kind: &ResourceKind) -> &str {
@@ -144,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outline_has_no_details() {
+    fn stripping_scheduler_reason_details_removes_nested_parentheses() {
         let reason = "no suitable node (constraints on 2 nodes (zone in (a, b) on 2); 1 node down)";
         assert_eq!(strip_reason_details(reason), "no suitable node (constraints on 2 nodes ; 1 node down)");
     }

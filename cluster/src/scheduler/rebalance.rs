@@ -46,10 +46,10 @@ impl Reconciler for Rebalancer {
                 }
                 // End the request, or its client would wait until a user resolves the paused update.
                 Phase::Paused if service.rebalance == Some(request) => {
-                    let over = Rebalance { completed_at_ns: now_ns, ..request };
-                    decision.push_action(update(Service { rebalance: Some(over), ..Service::clone(service) }));
+                    let completed = Rebalance { completed_at_ns: now_ns, ..request };
+                    decision.push_action(update(Service { rebalance: Some(completed), ..Service::clone(service) }));
                 }
-                // An update places its tasks anew anyway.
+                // An update schedules the service's tasks again anyway.
                 Phase::Paused | Phase::Active { .. } => {}
             }
         }
@@ -136,16 +136,16 @@ fn advance_rebalance(
             && task.meta.updated_at_ns >= request.requested_at_ns
     };
     let stayed = if is_over { view.tasks_of_service(&service.id).filter(has_stayed).count() } else { 0 };
-    let begun = Rebalance {
+    let progress = Rebalance {
         moved: (request.moved + marked.len() as u64).saturating_sub(stayed as u64),
         completed_at_ns: if is_over { now_ns } else { request.completed_at_ns },
         ..request
     };
-    if service.rebalance == Some(begun) {
+    if service.rebalance == Some(progress) {
         return;
     }
-    // Together: a count without its moves would be wrong for ever.
-    let mut unit = vec![update(Service { rebalance: Some(begun), ..service.clone() })];
+    // Commit both in one transaction, or the count of moved tasks could stay wrong.
+    let mut unit = vec![update(Service { rebalance: Some(progress), ..service.clone() })];
     unit.extend(marked.into_iter().map(update));
     decision.changes.push(unit);
 }
@@ -160,20 +160,20 @@ fn partition_staying_and_moving<'a>(
     service: &Service,
     request: &Rebalance,
 ) -> (ByNode<'a>, Vec<(&'a Task, bool)>) {
-    let mut places: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+    let mut slots: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
-        places.entry(task.task_slot()).or_default().push(task);
+        slots.entry(task.task_slot()).or_default().push(task);
     }
     let mut staying = ByNode::new();
     let mut moving = Vec::new();
-    for tasks in places.into_values() {
+    for tasks in slots.into_values() {
         if let Some(task) = tasks.iter().find(|task| task.is_moving_to_other_node()) {
             moving
                 .push((*task, tasks.iter().any(|other| !other.is_moving_to_other_node() && !other.node_id.is_empty())));
         } else if let [task] = tasks[..]
             && task.is_running_as_desired()
             && task.meta.created_at_ns < request.requested_at_ns
-            // One that was marked since has tried to move.
+            // A task that was marked after the request has already tried to move.
             && (task.preferred_node.is_empty() || task.meta.updated_at_ns < request.requested_at_ns)
         {
             staying.entry(&task.node_id).or_default().push(task);
@@ -197,18 +197,18 @@ fn take_worst_placed_task<'a>(
     nodes: &BTreeMap<NodeId, NodeInfo>,
 ) -> Option<(&'a Task, NodeId)> {
     let first = *staying.values().flatten().next()?;
-    // As a new one would be.
+    // Rank the nodes as for a new task of the current spec.
     let model = Task { spec: service.spec.task.clone(), spec_version: service.spec_version, ..first.clone() };
-    let demands = AffinityRules::new(view);
-    let filter = Filter::new(&model, &demands);
+    let affinity = AffinityRules::new(view);
+    let filter = Filter::new(&model, &affinity);
     let queue = NodeQueue::new(
         &model,
         nodes,
         &filter,
-        build_ranking_preferences(&demands, &model, PlacementHints::default()),
+        build_ranking_preferences(&affinity, &model, PlacementHints::default()),
         nodes.len(),
     );
-    let followers = demands.services_with_affinity_to(service);
+    let followers = affinity.services_with_affinity_to(service);
     let unhappy = staying.keys().filter_map(|from| {
         let info = nodes.get(*from)?;
         // Moving it would strand the services with affinity to it, and it would move away again once they had followed.

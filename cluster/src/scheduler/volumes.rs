@@ -132,12 +132,12 @@ fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
         let is_predecessor = |(user, slot): &(&str, u64)| *slot == task.slot && view.existing_service(user).is_none();
         copy.parsed_slots().find(is_predecessor).map(|(user, slot)| format!("{user}.{slot}"))
     };
-    // Services that are renamed together are told apart by their constraints.
+    // Constraints distinguish services that are renamed at the same time.
     let (admits, takes_over) = (task.spec.constraint_filter(), local.and_then(predecessor).is_some());
-    let may_be_meant = |copy: &&VolumeCopy| {
+    let is_candidate = |copy: &&VolumeCopy| {
         node.id != copy.node_id.as_str() && (!takes_over || view.node(&copy.node_id).is_none_or(&admits))
     };
-    view.copies_of_volume(name).filter(may_be_meant).find_map(|copy| {
+    view.copies_of_volume(name).filter(is_candidate).find_map(|copy| {
         let (slot, host) = (predecessor(copy)?, &copy.hostname);
         Some(format!(
             "started on another volume {name} than the removed {slot} had on {host}; see `skep volume ls --all-nodes`"

@@ -9,7 +9,7 @@ use crate::orchestrator::{Orchestrator, Reaper};
 use crate::reconciler::Reconciler;
 use crate::store::update;
 
-/// A network of six hosts, the first of which is its gateway.
+/// Adds a network with six host addresses, the first of which is the gateway.
 fn add_tiny(world: &mut World, name: &str, subnet: &str) {
     world.add_network(name, false);
     let mut network = Network::clone(&world.view.networks()[name]);
@@ -19,7 +19,7 @@ fn add_tiny(world: &mut World, name: &str, subnet: &str) {
 }
 
 #[test]
-fn tasks_leave_a_place_for_their_nodes_balancers() {
+fn task_addresses_leave_one_free_for_the_node_load_balancer() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     world.add_service("s", on_network(replicated(4, "nginx"), "tiny")).unwrap();
@@ -33,7 +33,7 @@ fn tasks_leave_a_place_for_their_nodes_balancers() {
 }
 
 #[test]
-fn on_several_nodes_each_has_its_balancer() {
+fn each_node_with_tasks_gets_a_load_balancer_address_in_a_small_subnet() {
     let mut world = World::new(3, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     world.add_service("s", on_network(replicated(4, "nginx"), "tiny")).unwrap();
@@ -47,20 +47,20 @@ fn on_several_nodes_each_has_its_balancer() {
 }
 
 #[test]
-fn a_service_that_cannot_move_to_another_network_keeps_its_address_to_itself() {
+fn vip_of_a_service_that_cannot_change_network_is_not_reallocated() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "a", "10.9.0.0/29");
     add_tiny(&mut world, "b", "10.9.1.0/29");
     world.add_service("s", on_network(replicated(0, "x"), "a")).unwrap();
     world.add_service("full", on_network(replicated(4, "x"), "b")).unwrap();
     world.ticks(6);
-    // As a leader has let it in that did not look.
+    // Store the change as a leader without this validation would have.
     let mut moved = crate::model::Service::clone(&world.view.services()["s"]);
     moved.spec = on_network(replicated(0, "x"), "b");
     moved.spec_version = world.view.version() + 1;
     world.commit(vec![update(moved)]);
     world.add_service("other", on_network(replicated(1, "x"), "a")).unwrap();
-    // The world stops at an address that is given twice.
+    // The simulation panics if an address is allocated twice.
     for _ in 0..6 {
         world.update_service("other", |spec| spec.task.force_update += 1).unwrap();
         world.ticks(12);
@@ -68,7 +68,7 @@ fn a_service_that_cannot_move_to_another_network_keeps_its_address_to_itself() {
 }
 
 #[test]
-fn a_task_that_is_replaced_before_it_has_a_node_gives_its_address_back() {
+fn task_replaced_before_scheduling_releases_its_address() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     let mut spec = on_network(replicated(3, "x"), "tiny");
@@ -83,7 +83,7 @@ fn a_task_that_is_replaced_before_it_has_a_node_gives_its_address_back() {
 }
 
 #[test]
-fn an_address_that_stands_for_all_is_nobodys() {
+fn broadcast_address_is_rejected_as_a_service_vip() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     let mut spec = on_network(replicated(1, "x"), "tiny");
@@ -98,19 +98,19 @@ fn an_address_that_stands_for_all_is_nobodys() {
 }
 
 #[test]
-fn no_port_is_published_on_a_mesh_that_is_being_removed() {
+fn publishing_a_port_fails_while_the_ingress_network_is_being_removed() {
     let mut world = World::new(1, 0);
     world.add_service("old", published(replicated(1, "x"), 8080)).unwrap();
     world.ticks(6);
     world.remove_service("old").unwrap();
-    let going = Network { pending_delete: true, ..Network::clone(&world.view.networks()["ingress"]) };
-    world.commit(vec![update(going)]);
+    let deleting = Network { pending_delete: true, ..Network::clone(&world.view.networks()["ingress"]) };
+    world.commit(vec![update(deleting)]);
     let refused = world.add_service("s", published(replicated(1, "x"), 8081)).unwrap_err();
     assert!(refused.message().contains("there is no ingress network"), "{refused}");
 }
 
 #[test]
-fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
+fn task_waiting_on_a_full_subnet_does_not_take_a_replaced_tasks_address() {
     let mut world = World::new(1, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
@@ -126,16 +126,16 @@ fn who_waits_for_a_full_subnet_takes_no_address_from_a_task_that_is_replaced() {
     world.commit(vec![update(failed)]);
     let early = Allocator::default().decide(&world.view, world.now_ns(), &mut String::new);
     assert!(early.changes.is_empty(), "before the orchestrator has made the next task: {:?}", early.changes);
-    // The reaper may well be quicker than the allocator.
-    for brain in [&mut Orchestrator::default() as &mut dyn Reconciler, &mut Reaper::default()] {
-        let decision = brain.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
+    // The reaper may run before the allocator.
+    for reconciler in [&mut Orchestrator::default() as &mut dyn Reconciler, &mut Reaper::default()] {
+        let decision = reconciler.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
         decision.changes.into_iter().for_each(|unit| world.commit(unit));
     }
     world.ticks(20);
     assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 1]);
 }
 
-/// Three tasks fill a subnet; then a node joins, for whose balancer nothing is left.
+/// Three tasks fill a subnet. Then a node joins, and no address is left for its load balancer.
 fn full_with_a_new_node(parallelism: u64) -> World {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
@@ -148,7 +148,7 @@ fn full_with_a_new_node(parallelism: u64) -> World {
 }
 
 #[test]
-fn a_node_that_is_not_on_a_full_subnet_holds_up_no_update() {
+fn node_outside_a_full_subnet_does_not_block_a_rolling_update() {
     for parallelism in 1..=3 {
         let mut world = full_with_a_new_node(parallelism);
         world.update_service("s", image("new")).unwrap();
@@ -159,7 +159,7 @@ fn a_node_that_is_not_on_a_full_subnet_holds_up_no_update() {
 }
 
 #[test]
-fn a_node_that_is_not_on_a_full_subnet_holds_up_no_restart() {
+fn node_outside_a_full_subnet_does_not_block_task_restarts() {
     for count in 1..=3 {
         let mut world = full_with_a_new_node(1);
         let failing = world.up("s").into_iter().take(count);
@@ -167,10 +167,10 @@ fn a_node_that_is_not_on_a_full_subnet_holds_up_no_restart() {
             failing.map(|task| update(task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap()));
         let failed = failed.collect();
         world.commit(failed);
-        // The scheduler may well be the slowest. With its last task, the node's balancer goes.
+        // The scheduler may run last. The node's load balancer is released with its last task.
         for _ in 0..3 {
-            for brain in [&mut Allocator::default() as &mut dyn Reconciler, &mut Orchestrator::default()] {
-                let decision = brain.decide(&world.view, world.now_ns(), &mut || world.chance.id());
+            for reconciler in [&mut Allocator::default() as &mut dyn Reconciler, &mut Orchestrator::default()] {
+                let decision = reconciler.decide(&world.view, world.now_ns(), &mut || world.rng.id());
                 decision.changes.into_iter().for_each(|unit| world.commit(unit));
             }
         }
@@ -181,7 +181,7 @@ fn a_node_that_is_not_on_a_full_subnet_holds_up_no_restart() {
 }
 
 #[test]
-fn a_place_that_still_has_its_address_takes_none_from_one_that_has_given_it_up() {
+fn start_first_update_does_not_take_the_address_a_stop_first_slot_released() {
     let mut world = World::new(1, 0);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     for (name, order) in [("web", UpdateOrder::StartFirst), ("db", UpdateOrder::StopFirst)] {
@@ -190,7 +190,7 @@ fn a_place_that_still_has_its_address_takes_none_from_one_that_has_given_it_up()
         world.add_service(name, spec).unwrap();
     }
     world.ticks(6);
-    // It would never give one back.
+    // The new task of `web` cannot be scheduled, so its slot would never release an address.
     world
         .update_service("web", |spec| spec.task.placement.constraints = vec!["node.hostname==nowhere".into()])
         .unwrap();
@@ -211,7 +211,7 @@ fn full_on_two_nodes_of_three() -> World {
 }
 
 #[test]
-fn on_a_full_subnet_a_task_leaves_the_node_where_it_keeps_failing() {
+fn failing_task_moves_to_another_node_on_a_full_subnet() {
     let mut world = full_on_two_nodes_of_three();
     world.machines["node0"].set_fate("x", Fate::FailsToStart);
     let task = world.up("s").into_iter().find(|task| task.node_id == *"node0").unwrap();
@@ -222,7 +222,7 @@ fn on_a_full_subnet_a_task_leaves_the_node_where_it_keeps_failing() {
 }
 
 #[test]
-fn a_drained_node_is_left_for_another_that_is_on_the_full_subnet() {
+fn drain_moves_tasks_to_a_node_already_on_the_full_subnet() {
     let mut world = full_on_two_nodes_of_three();
     world.set_availability("node0", NodeAvailability::Drain).unwrap();
     for _ in 0..80 {
@@ -233,7 +233,7 @@ fn a_drained_node_is_left_for_another_that_is_on_the_full_subnet() {
 }
 
 #[test]
-fn the_only_node_of_a_full_subnet_is_left_once_two_tasks_may_be_missing() {
+fn draining_the_only_node_of_a_full_subnet_needs_max_unavailable_two() {
     let mut world = full_with_a_new_node(1);
     world.add_node("node2");
     world.set_availability("node0", NodeAvailability::Drain).unwrap();

@@ -107,7 +107,7 @@ impl Leader {
     fn new(world: &World, receiver: &Arc<Receiver>) -> Self {
         let store =
             Arc::new(LeaderStore { store: world.store.clone(), is_partitioned: false.into(), is_full: false.into() });
-        let env = AgentEnv::simulated(Arc::new(world.clock.clone()), world.chance.clone());
+        let env = AgentEnv::simulated(Arc::new(world.clock.clone()), world.rng.clone());
         let (stop, reports) = (CancellationToken::new(), NodeReports::default());
         let problems = Monitor::new(store.clone(), env.clone(), Timing::default(), reports.clone());
         let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
@@ -150,9 +150,11 @@ impl Swarm {
             data: format!("{BASE_URL}{name}").into(),
             ..CreateBlobRequest::default()
         };
-        self.world.asked(|it| Control::create_blob(it, Request::new(secret)).now_or_never()).unwrap();
+        self.world.call_control(|it| Control::create_blob(it, Request::new(secret)).now_or_never()).unwrap();
         let target = CreateAlertTargetRequest { name: name.into(), secret: name.into(), format: None, heartbeat_ns };
-        self.world.asked(|it| AlertControl::create_alert_target(it, Request::new(target)).now_or_never()).unwrap();
+        self.world
+            .call_control(|it| AlertControl::create_alert_target(it, Request::new(target)).now_or_never())
+            .unwrap();
     }
 
     fn add_pinned_service(&mut self, name: &str, node: &str) {
@@ -163,7 +165,9 @@ impl Swarm {
 
     fn silence_node1(&mut self, duration_ns: i64) {
         let silence = CreateAlertSilenceRequest { node: Some("node1".into()), duration_ns, ..Default::default() };
-        self.world.asked(|it| AlertControl::create_alert_silence(it, Request::new(silence)).now_or_never()).unwrap();
+        self.world
+            .call_control(|it| AlertControl::create_alert_silence(it, Request::new(silence)).now_or_never())
+            .unwrap();
     }
 
     fn elect(&mut self, clock_ahead_ns: i64) {
@@ -460,7 +464,10 @@ fn a_silence_holds_back_the_opening_until_it_expires_but_not_the_end() {
 fn a_corrected_clock_prolongs_no_silence_and_postpones_no_reminder() {
     let mut swarm = Swarm::new(0);
     let settings = AlertSettings { repeat_interval_ns: Some(600 * SECOND), ..AlertSettings::default() };
-    swarm.world.asked(|it| AlertControl::update_alert_settings(it, Request::new(settings)).now_or_never()).unwrap();
+    swarm
+        .world
+        .call_control(|it| AlertControl::update_alert_settings(it, Request::new(settings)).now_or_never())
+        .unwrap();
     swarm.world.set_clock_forward(10 * DAY);
     swarm.world.cut("node1");
     swarm.run(200);

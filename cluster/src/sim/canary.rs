@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::model::{NodeAvailability, ServiceSpec, UpdateConfig, UpdateState};
 
-/// Four tasks of v1 and a canary of v2.
+/// A service with four replicas of v1, one of which a canary of v2 has replaced.
 fn with_canary() -> World {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
@@ -25,7 +25,7 @@ fn check(world: &World, state: UpdateState, v1: usize, v2: usize) {
 }
 
 #[test]
-fn the_rest_follows_when_it_is_promoted() {
+fn promoting_a_canary_updates_the_remaining_tasks() {
     let mut world = with_canary();
     check(&world, UpdateState::Canary, 3, 1);
     let message = world.view.services()["s"].update_status.clone().unwrap().message;
@@ -38,12 +38,12 @@ fn the_rest_follows_when_it_is_promoted() {
 }
 
 #[test]
-fn a_larger_service_has_no_larger_canary_and_keeps_its_size_when_it_is_aborted() {
+fn scaling_up_adds_no_canary_and_survives_an_abort() {
     let mut world = with_canary();
     world.update_service("s", scale(6)).unwrap();
     world.ticks(10);
     check(&world, UpdateState::Canary, 5, 1);
-    // Those that were not reached come back as they were.
+    // Tasks that the update has not reached are replaced with the old spec.
     let old = world.up("s").into_iter().find(|task| task.spec.container.image == "v1").unwrap().clone();
     world.set_availability(&old.node_id, NodeAvailability::Drain).unwrap();
     world.ticks(30);
@@ -54,7 +54,7 @@ fn a_larger_service_has_no_larger_canary_and_keeps_its_size_when_it_is_aborted()
 }
 
 #[test]
-fn a_canary_that_fails_stops_the_update_at_once() {
+fn failing_canary_pauses_the_update() {
     let mut world = with_canary();
     world.abort_service("s").unwrap();
     world.ticks(20);
@@ -67,7 +67,7 @@ fn a_canary_that_fails_stops_the_update_at_once() {
 }
 
 #[test]
-fn what_tasks_take_over_as_they_run_makes_no_further_canary() {
+fn in_place_limit_change_adds_no_canary_task() {
     let mut world = with_canary();
     for bytes in [100 << 20, 200 << 20] {
         world.update_service("s", |spec| spec.task.resources.limits.memory_bytes = bytes).unwrap();
@@ -80,13 +80,13 @@ fn what_tasks_take_over_as_they_run_makes_no_further_canary() {
 }
 
 #[test]
-fn whoever_decides_is_told_what_scaling_has_left_of_the_canary() {
+fn canary_status_message_reflects_scaling() {
     let mut world = with_canary();
-    for (replicas, said) in [(6, "1 of 6"), (0, "0 of 0"), (3, "0 of 3")] {
+    for (replicas, expected) in [(6, "1 of 6"), (0, "0 of 0"), (3, "0 of 3")] {
         world.update_service("s", scale(replicas)).unwrap();
         world.ticks(20);
         let message = world.view.services()["s"].update_status.clone().unwrap().message;
-        assert_eq!(message, format!("{said} tasks updated: promote or abort"));
+        assert_eq!(message, format!("{expected} tasks updated: promote or abort"));
     }
     check(&world, UpdateState::Canary, 3, 0);
     world.promote_service("s").unwrap();
@@ -95,7 +95,7 @@ fn whoever_decides_is_told_what_scaling_has_left_of_the_canary() {
 }
 
 #[test]
-fn another_size_counts_the_canaries_that_there_are() {
+fn changing_the_canary_size_counts_existing_canaries() {
     let mut world = with_canary();
     for (size, v2) in [(2, 2), (1, 2), (3, 3)] {
         world.update_service("s", |spec| spec.update.as_mut().unwrap().canary = size).unwrap();
@@ -105,7 +105,7 @@ fn another_size_counts_the_canaries_that_there_are() {
 }
 
 #[test]
-fn no_rollback_leads_to_a_canary_that_was_aborted() {
+fn rollback_to_an_aborted_canary_is_rejected() {
     let mut world = with_canary();
     world.abort_service("s").unwrap();
     world.ticks(20);
@@ -114,7 +114,7 @@ fn no_rollback_leads_to_a_canary_that_was_aborted() {
 }
 
 #[test]
-fn a_canary_is_not_all_that_scaling_leaves() {
+fn scaling_to_one_replica_removes_the_canary_and_keeps_an_old_task() {
     let mut world = with_canary();
     world.update_service("s", scale(1)).unwrap();
     world.ticks(20);
@@ -126,7 +126,7 @@ fn constrained(rule: &'static str) -> impl Fn(&mut ServiceSpec) {
 }
 
 #[test]
-fn another_placement_makes_no_further_canary() {
+fn placement_change_adds_no_canary_task() {
     let mut world = with_canary();
     for rule in ["node.id!=a", "node.id!=b", "node.id!=c"] {
         world.update_service("s", constrained(rule)).unwrap();
@@ -136,7 +136,7 @@ fn another_placement_makes_no_further_canary() {
 }
 
 #[test]
-fn another_placement_keeps_the_way_back_of_what_was_promoted() {
+fn placement_change_after_canary_promotion_keeps_the_rollback_spec() {
     let mut world = with_canary();
     world.promote_service("s").unwrap();
     world.update_service("s", constrained("node.id!=a")).unwrap();
@@ -146,7 +146,7 @@ fn another_placement_keeps_the_way_back_of_what_was_promoted() {
 }
 
 #[test]
-fn a_canary_that_runs_after_a_failure_is_the_canary_when_the_update_is_taken_up() {
+fn resumed_update_counts_a_recovered_task_as_its_canary() {
     let mut world = with_canary();
     world.abort_service("s").unwrap();
     world.ticks(20);
@@ -162,7 +162,7 @@ fn a_canary_that_runs_after_a_failure_is_the_canary_when_the_update_is_taken_up(
 }
 
 #[test]
-fn all_of_an_update_is_taken_back_and_nothing_that_was_changed_beside_it() {
+fn canary_abort_reverts_the_whole_update_but_keeps_separate_changes() {
     let mut world = with_canary();
     world.abort_service("s").unwrap();
     world.ticks(20);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::model::{RestartPolicy, ServiceSpec, TaskState, UpdateConfig, UpdateState};
 
-/// By so much the clock is set back.
+/// How far the clock is set back.
 const BACK: i64 = 900 * SECOND;
 
 fn one_by_one(mut spec: ServiceSpec) -> ServiceSpec {
@@ -15,7 +15,7 @@ fn one_by_one(mut spec: ServiceSpec) -> ServiceSpec {
 }
 
 #[test]
-fn an_update_keeps_its_pace() {
+fn rolling_update_keeps_its_pace_when_the_clock_is_set_back() {
     let mut world = World::new(3, 0);
     world.add_service("s", one_by_one(replicated(10, "v1"))).unwrap();
     world.ticks(8);
@@ -33,7 +33,7 @@ fn an_update_keeps_its_pace() {
 }
 
 #[test]
-fn an_update_that_fails_is_seen_to_fail() {
+fn failing_update_pauses_when_the_clock_is_set_back() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     world.add_service("s", one_by_one(replicated(6, "v1"))).unwrap();
@@ -47,7 +47,7 @@ fn an_update_that_fails_is_seen_to_fail() {
 }
 
 #[test]
-fn a_restart_waits_no_longer_than_its_delay() {
+fn restart_delay_is_not_extended_when_the_clock_is_set_back() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(1, "x");
     spec.task.restart = Some(RestartPolicy { delay_ns: Some(10 * SECOND), ..RestartPolicy::default() });
@@ -64,12 +64,12 @@ fn a_restart_waits_no_longer_than_its_delay() {
 }
 
 #[test]
-fn a_task_whose_predecessor_does_not_stop_waits_for_a_minute() {
+fn replacement_waits_only_a_minute_for_an_old_task_that_does_not_stop() {
     let mut world = World::new(2, 0);
     world.add_service("s", one_by_one(replicated(1, "v1"))).unwrap();
     world.ticks(5);
     let old = world.up("s")[0].clone();
-    // The managers hear of the node, but it does nothing.
+    // The node stays up for the managers, but does not act on its assignments.
     world.cut_off.insert(old.node_id.to_string());
     let mut paused = crate::model::Node::clone(&world.view.nodes()[&old.node_id]);
     paused.spec.availability = crate::model::NodeAvailability::Pause;
@@ -83,7 +83,7 @@ fn a_task_whose_predecessor_does_not_stop_waits_for_a_minute() {
 }
 
 #[test]
-fn a_service_is_kept_even_as_often_as_before() {
+fn periodic_rebalance_continues_when_the_clock_is_set_back() {
     let mut world = World::new(1, 0);
     world.add_service("s", ServiceSpec { rebalance: true, ..replicated(2, "x") }).unwrap();
     world.ticks(5);

@@ -7,15 +7,15 @@ use skep_common::error::MACHINE_WENT_DOWN;
 use super::*;
 use crate::model::{RestartPolicy, Task, TaskState, UpdateConfig, UpdateFailureAction, UpdateState};
 
-/// When the service's tasks ran first, in seconds, as it is seen in so many rounds.
+/// Runs `ticks` ticks, and returns the start times of the service's tasks, in seconds.
 fn starts(world: &mut World, ticks: usize) -> Vec<i64> {
-    let mut seen = BTreeSet::new();
+    let mut start_times = BTreeSet::new();
     for _ in 0..ticks {
         world.tick();
         let ran = world.view.tasks_of_service("s").map(|task| task.status.running_at_ns / SECOND);
-        seen.extend(ran.filter(|at| *at > 0));
+        start_times.extend(ran.filter(|at| *at > 0));
     }
-    seen.into_iter().collect()
+    start_times.into_iter().collect()
 }
 
 fn gaps(starts: &[i64]) -> Vec<i64> {
@@ -23,7 +23,7 @@ fn gaps(starts: &[i64]) -> Vec<i64> {
 }
 
 #[test]
-fn the_delay_grows_while_tasks_fail_in_a_row() {
+fn restart_delay_doubles_up_to_a_minute_on_consecutive_failures() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_service("s", replicated(1, "bad")).unwrap();
@@ -37,7 +37,7 @@ fn the_delay_grows_while_tasks_fail_in_a_row() {
 }
 
 #[test]
-fn a_limit_that_is_the_delay_keeps_it() {
+fn restart_max_delay_of_zero_disables_backoff() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     let mut spec = replicated(1, "bad");
@@ -48,7 +48,7 @@ fn a_limit_that_is_the_delay_keeps_it() {
 }
 
 #[test]
-fn after_a_healthy_while_the_delay_begins_anew() {
+fn restart_backoff_resets_after_a_healthy_period() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "x")).unwrap();
     let crash = |world: &mut World| {
@@ -72,7 +72,7 @@ fn after_a_healthy_while_the_delay_begins_anew() {
 }
 
 #[test]
-fn another_specification_does_not_wait_for_the_old_ones_failures() {
+fn service_update_is_not_delayed_by_the_old_specs_backoff() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_service("s", replicated(1, "bad")).unwrap();
@@ -83,8 +83,8 @@ fn another_specification_does_not_wait_for_the_old_ones_failures() {
 }
 
 #[test]
-fn an_update_that_gets_no_further_has_failed() {
-    for (action, end, kept) in [
+fn stalled_update_triggers_its_failure_action() {
+    for (action, end, old_tasks) in [
         (UpdateFailureAction::Pause, UpdateState::Paused, 2),
         (UpdateFailureAction::Rollback, UpdateState::RollbackCompleted, 3),
     ] {
@@ -103,12 +103,12 @@ fn an_update_that_gets_no_further_has_failed() {
         assert!(status.message.contains("got no further within 20s"), "{}", status.message);
         world.ticks(30);
         assert_eq!(world.view.services()["s"].update_state(), end);
-        assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), kept)]));
+        assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), old_tasks)]));
     }
 }
 
 #[test]
-fn what_needs_no_other_container_changes_none() {
+fn in_place_service_update_replaces_no_tasks() {
     let mut world = World::new(2, 0);
     world.add_service("s", published(replicated(3, "x"), 8080)).unwrap();
     world.ticks(6);
@@ -136,7 +136,7 @@ fn what_needs_no_other_container_changes_none() {
 }
 
 #[test]
-fn back_off_does_not_keep_a_task_from_using_up_its_attempts() {
+fn restart_backoff_does_not_prevent_reaching_max_attempts() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     let mut spec = replicated(1, "bad");
@@ -148,7 +148,7 @@ fn back_off_does_not_keep_a_task_from_using_up_its_attempts() {
 }
 
 #[test]
-fn a_reboot_takes_no_attempt_and_gives_none_back() {
+fn node_reboot_neither_uses_nor_resets_restart_attempts() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(1, "x");
     spec.task.restart = Some(RestartPolicy { max_attempts: 1, delay_ns: Some(0), ..RestartPolicy::default() });

@@ -19,7 +19,7 @@ fn every_minute(image: &str, overlap: Overlap) -> ServiceSpec {
     spec
 }
 
-/// Lets the time pass to so many seconds after a full minute, with everybody at work.
+/// Ticks the simulation until the clock shows this second of a minute.
 fn until_second(world: &mut World, second: i64) {
     while world.now_ns() / SECOND % 60 != second {
         world.tick();
@@ -37,7 +37,7 @@ fn iteration(world: &World) -> Option<u64> {
 }
 
 #[test]
-fn a_run_begins_when_it_is_due_and_leaves_so_much_history() {
+fn cron_job_starts_when_due_and_keeps_a_limited_history() {
     let mut world = World::new(1, 0);
     world.set_fate("done", Fate::Completes);
     until_second(&mut world, 5);
@@ -48,7 +48,7 @@ fn a_run_begins_when_it_is_due_and_leaves_so_much_history() {
     assert_eq!((iteration(&world), states(&world)), (Some(0), vec![TaskState::Complete]));
     world.ticks(10 * 60);
     assert_eq!((iteration(&world), states(&world)), (Some(10), vec![TaskState::Complete; 4]));
-    // More tasks or other times are for the runs to come; force is for now.
+    // A new task count or schedule applies to future runs. Only a forced update starts a run now.
     world
         .update_service("c", |spec| {
             spec.mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 2, total_completions: 2 });
@@ -63,7 +63,7 @@ fn a_run_begins_when_it_is_due_and_leaves_so_much_history() {
 }
 
 #[test]
-fn what_happens_to_a_run_when_the_next_is_due_is_the_users_choice() {
+fn cron_overlap_policy_allows_skips_or_replaces_a_run() {
     for (overlap, up, last, expected) in [
         (Overlap::Allow, 3, 2, vec![TaskState::Running; 3]),
         (Overlap::Forbid, 1, 0, vec![TaskState::Running, TaskState::Missed, TaskState::Missed]),
@@ -81,23 +81,23 @@ fn what_happens_to_a_run_when_the_next_is_due_is_the_users_choice() {
 }
 
 #[test]
-fn a_change_of_leaders_neither_loses_a_run_nor_doubles_it() {
+fn leader_change_neither_loses_nor_repeats_a_cron_run() {
     let mut world = World::new(1, 0);
     world.set_fate("done", Fate::Completes);
     until_second(&mut world, 5);
     world.add_service("c", every_minute("done", Overlap::Forbid)).unwrap();
     until_second(&mut world, 58);
-    // Nobody leads while it is due, and the next leader's clock is behind.
+    // There is no leader when the run is due, and the next leader's clock is behind.
     world.pass(10 * SECOND);
     world.ticks(5);
     assert_eq!(iteration(&world), Some(0));
-    let behind = Orchestrator::default().decide(&world.view, world.now_ns() - 15 * SECOND, &mut || "x".into());
-    assert!(behind.changes.is_empty(), "once is enough: {:?}", behind.changes);
-    assert!(behind.wake_at.is_some_and(|at| at > world.now_ns()), "it is asked again when the next is due");
+    let decision = Orchestrator::default().decide(&world.view, world.now_ns() - 15 * SECOND, &mut || "x".into());
+    assert!(decision.changes.is_empty(), "once is enough: {:?}", decision.changes);
+    assert!(decision.wake_at.is_some_and(|at| at > world.now_ns()), "it is asked again when the next is due");
 }
 
 #[test]
-fn what_nobody_could_start_in_time_was_missed_and_has_not_failed() {
+fn cron_runs_due_without_a_leader_are_missed_not_failed() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     until_second(&mut world, 5);
@@ -106,21 +106,25 @@ fn what_nobody_could_start_in_time_was_missed_and_has_not_failed() {
     world.pass(20 * MINUTE + 12 * SECOND);
     world.ticks(15);
     assert_eq!(states(&world), [TaskState::Missed, TaskState::Failed], "the last one is still begun");
-    let why = |world: &World| {
+    let reason = |world: &World| {
         let missed = world.view.tasks_of_service("c").filter(|task| task.state() == TaskState::Missed);
         missed.max_by_key(|task| task.applied_at_ns()).unwrap().status.err.clone()
     };
-    assert!(why(&world).ends_with("no manager led the swarm to start it"), "{}", why(&world));
-    assert!(why(&world).contains(", and each time before "), "{}", why(&world));
+    assert!(reason(&world).ends_with("no manager led the swarm to start it"), "{}", reason(&world));
+    assert!(reason(&world).contains(", and each time before "), "{}", reason(&world));
     world.set_availability("node0", NodeAvailability::Drain).unwrap();
     world.ticks(130);
-    assert!(why(&world).starts_with("not started before the next run was due: no suitable node"), "{}", why(&world));
+    assert!(
+        reason(&world).starts_with("not started before the next run was due: no suitable node"),
+        "{}",
+        reason(&world)
+    );
     let failed = states(&world).into_iter().filter(|state| *state == TaskState::Failed).count();
     assert_eq!(failed, 1);
 }
 
 #[test]
-fn a_schedule_that_cannot_be_is_refused() {
+fn cron_schedule_that_is_never_due_or_not_on_a_job_is_rejected() {
     let mut world = World::new(1, 0);
     let mut spec = every_minute("x", Overlap::Allow);
     spec.schedule.as_mut().unwrap().cron = "0 0 31 2 *".into();
@@ -134,7 +138,7 @@ fn a_schedule_that_cannot_be_is_refused() {
 }
 
 #[test]
-fn a_short_history_of_runs_keeps_the_failures_of_one() {
+fn cron_history_of_one_keeps_several_failed_attempts_of_a_run() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     let mut spec = every_minute("bad", Overlap::Forbid);
@@ -147,7 +151,7 @@ fn a_short_history_of_runs_keeps_the_failures_of_one() {
 }
 
 #[test]
-fn going_back_to_what_was_forced_starts_no_run() {
+fn rollback_to_a_forced_spec_starts_no_cron_run() {
     let mut world = World::new(1, 0);
     world.set_fate("done", Fate::Completes);
     until_second(&mut world, 5);
@@ -159,7 +163,7 @@ fn going_back_to_what_was_forced_starts_no_run() {
 }
 
 #[test]
-fn runs_that_keep_failing_do_not_pile_up() {
+fn failing_cron_runs_do_not_accumulate() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     let mut spec = every_minute("bad", Overlap::Allow);
@@ -167,13 +171,13 @@ fn runs_that_keep_failing_do_not_pile_up() {
     until_second(&mut world, 30);
     world.add_service("c", spec).unwrap();
     world.ticks(5 * 60);
-    let wanted: Vec<_> = world.view.tasks_of_service("c").filter(|task| task.is_desired_to_run()).collect();
-    assert!(wanted.iter().all(|task| task.job_iteration == iteration(&world)), "{wanted:#?}");
+    let active: Vec<_> = world.view.tasks_of_service("c").filter(|task| task.is_desired_to_run()).collect();
+    assert!(active.iter().all(|task| task.job_iteration == iteration(&world)), "{active:#?}");
     assert!(!states(&world).contains(&TaskState::Missed));
 }
 
 #[test]
-fn no_run_is_forced_over_one_that_forbids_it() {
+fn forced_cron_run_is_rejected_while_overlap_is_forbidden() {
     let mut world = World::new(1, 0);
     until_second(&mut world, 5);
     world.add_service("c", every_minute("x", Overlap::Forbid)).unwrap();
@@ -184,7 +188,7 @@ fn no_run_is_forced_over_one_that_forbids_it() {
 }
 
 #[test]
-fn a_run_that_is_lost_with_its_node_has_failed() {
+fn cron_run_on_a_lost_node_is_reported_as_failed() {
     let mut world = World::new(1, 0);
     world.add_service("c", every_minute("work", Overlap::Allow)).unwrap();
     until_second(&mut world, 0);
@@ -196,7 +200,7 @@ fn a_run_that_is_lost_with_its_node_has_failed() {
 }
 
 #[test]
-fn runs_that_wait_for_another_service_are_missed_and_do_not_pile_up() {
+fn cron_runs_blocked_by_a_dependency_are_missed_and_do_not_accumulate() {
     let mut world = World::new(1, 0);
     world.set_fate("ill", Fate::NeverReady);
     world.add_service("db", replicated(1, "ill")).unwrap();
@@ -211,7 +215,7 @@ fn runs_that_wait_for_another_service_are_missed_and_do_not_pile_up() {
 }
 
 #[test]
-fn what_a_wrong_clock_has_planned_is_planned_anew_before_the_first_run() {
+fn first_cron_run_is_rescheduled_when_the_clock_is_set_back() {
     let mut world = World::new(1, 0);
     world.pass(24 * 60 * MINUTE);
     until_second(&mut world, 5);
@@ -222,7 +226,7 @@ fn what_a_wrong_clock_has_planned_is_planned_anew_before_the_first_run() {
 }
 
 #[test]
-fn an_update_does_not_hide_what_a_wrong_clock_has_planned() {
+fn cron_run_is_rescheduled_after_a_clock_correction_despite_an_update() {
     let mut world = World::new(1, 0);
     world.pass(24 * 60 * MINUTE);
     until_second(&mut world, 5);

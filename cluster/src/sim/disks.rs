@@ -14,7 +14,7 @@ use crate::volumes::probes::{Probe, ProbePlanner};
 pub(super) struct Volume {
     pub data: LocalData,
     /// Why a local prune keeps it; empty if it does not.
-    pub kept_for: String,
+    pub keep_reason: String,
 }
 
 /// A node's volumes, by name.
@@ -68,13 +68,13 @@ impl Disks {
         for (name, request) in &probe.volumes {
             let (id, disk) = (self.new_id(), self.by_node.entry(probe.node_id.clone()).or_default());
             let problem = data_guard::probe(request, disk.get_mut(name).map(|volume| &mut volume.data), &id).into();
-            disk.entry(name.clone()).and_modify(|volume| volume.kept_for.clone_from(&request.kept_for));
+            disk.entry(name.clone()).and_modify(|volume| volume.keep_reason.clone_from(&request.kept_for));
             let identity = disk.get(name).map(|volume| volume.data.identity.clone());
             findings.volumes.insert(name.clone(), DataFinding { identity, problem });
         }
         if probe.survey.is_some() {
             let protected =
-                self.by_node.get(&probe.node_id).into_iter().flatten().filter(|(_, it)| !it.kept_for.is_empty());
+                self.by_node.get(&probe.node_id).into_iter().flatten().filter(|(_, it)| !it.keep_reason.is_empty());
             findings.protected = protected.map(|(name, it)| (name.clone(), it.data.identity.clone())).collect();
         }
         VolumeStepResult { probe: Some(findings), ..VolumeStepResult::default() }

@@ -8,14 +8,14 @@ fn drain(world: &mut World, node: &str) {
     world.set_availability(node, NodeAvailability::Drain).unwrap();
 }
 
-/// The fewest tasks that were up in so many rounds, and the most containers that ran.
+/// Runs `ticks` ticks, and returns the minimum of running tasks and the maximum of running containers.
 fn watch(world: &mut World, ticks: usize) -> (usize, usize) {
-    let (mut fewest, mut most) = (usize::MAX, 0);
+    let (mut fewest, mut peak) = (usize::MAX, 0);
     for _ in 0..ticks {
         world.tick();
-        (fewest, most) = (fewest.min(world.up("s").len()), most.max(world.running().len()));
+        (fewest, peak) = (fewest.min(world.up("s").len()), peak.max(world.running().len()));
     }
-    (fewest, most)
+    (fewest, peak)
 }
 
 fn on(world: &World, node: &str) -> usize {
@@ -30,7 +30,7 @@ fn with_volume(mut spec: ServiceSpec) -> ServiceSpec {
 }
 
 #[test]
-fn no_task_is_missed_while_a_node_is_drained() {
+fn node_drain_keeps_all_replicas_running() {
     let mut world = World::new(3, 0);
     world.add_service("s", replicated(6, "x")).unwrap();
     world.ticks(6);
@@ -40,7 +40,7 @@ fn no_task_is_missed_while_a_node_is_drained() {
 }
 
 #[test]
-fn what_writes_to_a_volume_never_runs_twice() {
+fn node_drain_never_runs_a_task_with_a_volume_twice() {
     let mut world = World::new(3, 0);
     world.add_service("s", with_volume(replicated(6, "x"))).unwrap();
     world.ticks(6);
@@ -51,29 +51,29 @@ fn what_writes_to_a_volume_never_runs_twice() {
 }
 
 #[test]
-fn what_may_neither_run_twice_nor_be_missing_says_why_it_stays() {
+fn volume_task_with_max_unavailable_zero_reports_why_it_blocks_a_drain() {
     let mut world = World::new(2, 0);
     let mut spec = with_volume(replicated(2, "x"));
     spec.update = Some(UpdateConfig { max_unavailable: Some(0), ..UpdateConfig::default() });
     world.add_service("s", spec).unwrap();
-    let held = |world: &mut World| {
+    let blocked_counts = |world: &mut World| {
         world.ticks(10);
-        let says = world.view.tasks_of_service("s").filter(|task| task.waits_out.contains("--max-unavailable 0"));
-        (says.count(), on(world, "node0"))
+        let blocked = world.view.tasks_of_service("s").filter(|task| task.waits_out.contains("--max-unavailable 0"));
+        (blocked.count(), on(world, "node0"))
     };
-    assert_eq!(held(&mut world), (0, 1));
+    assert_eq!(blocked_counts(&mut world), (0, 1));
     drain(&mut world, "node0");
-    assert_eq!(held(&mut world), (1, 1));
+    assert_eq!(blocked_counts(&mut world), (1, 1));
     world.set_availability("node0", NodeAvailability::Active).unwrap();
-    assert_eq!(held(&mut world), (0, 1));
+    assert_eq!(blocked_counts(&mut world), (0, 1));
     drain(&mut world, "node0");
-    assert_eq!(held(&mut world), (1, 1));
+    assert_eq!(blocked_counts(&mut world), (1, 1));
     world.update_service("s", |spec| spec.update = None).unwrap();
-    assert_eq!(held(&mut world), (0, 0));
+    assert_eq!(blocked_counts(&mut world), (0, 0));
 }
 
 #[test]
-fn a_replacement_that_fails_stops_nothing() {
+fn node_drain_keeps_the_old_task_while_its_replacement_fails() {
     let mut world = World::new(2, 0);
     world.add_service("s", replicated(2, "x")).unwrap();
     world.ticks(6);
@@ -88,18 +88,18 @@ fn a_replacement_that_fails_stops_nothing() {
 }
 
 #[test]
-fn where_there_is_no_room_no_more_stop_than_may() {
-    for (allowed, left) in [(None, 1), (Some(0), 2), (Some(9), 0)] {
+fn node_drain_without_spare_capacity_respects_max_unavailable() {
+    for (allowed, remaining) in [(None, 1), (Some(0), 2), (Some(9), 0)] {
         let mut world = World::new(2, 0);
         let mut spec = replicated(4, "x");
-        // Two fill a node.
+        // Two tasks use all of a node's CPUs.
         spec.task.resources.reservations.nano_cpus = 2_000_000_000;
         spec.update = Some(UpdateConfig { max_unavailable: allowed, ..UpdateConfig::default() });
         world.add_service("s", spec).unwrap();
         world.ticks(6);
         drain(&mut world, "node0");
         world.ticks(30);
-        assert_eq!((on(&world, "node0"), on(&world, "node1")), (left, 2), "{allowed:?}");
+        assert_eq!((on(&world, "node0"), on(&world, "node1")), (remaining, 2), "{allowed:?}");
         world.add_node("node2");
         world.ticks(20);
         assert_eq!((on(&world, "node0"), on(&world, "node2")), (0, 2), "{allowed:?}");
@@ -107,7 +107,7 @@ fn where_there_is_no_room_no_more_stop_than_may() {
 }
 
 #[test]
-fn what_may_be_nowhere_else_stops_with_its_node() {
+fn node_drain_stops_tasks_constrained_to_that_node() {
     let mut world = World::new(2, 0);
     let mut spec = replicated(3, "x");
     spec.task.placement.constraints = vec!["node.hostname==node0".into()];
@@ -122,7 +122,7 @@ fn what_may_be_nowhere_else_stops_with_its_node() {
 }
 
 #[test]
-fn a_drain_that_is_taken_back_leaves_no_task_waiting() {
+fn cancelled_drain_leaves_no_pending_replacement_task() {
     let mut world = World::new(2, 0);
     let mut spec = replicated(2, "x");
     spec.task.placement.max_replicas_per_node = 1;
@@ -139,7 +139,7 @@ fn a_drain_that_is_taken_back_leaves_no_task_waiting() {
 }
 
 #[test]
-fn a_task_that_nobody_relieves_says_so() {
+fn draining_task_reports_that_its_replacements_have_failed() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(1, "x");
     spec.task.restart = Some(crate::model::RestartPolicy { max_attempts: 1, ..Default::default() });

@@ -10,7 +10,7 @@ use crate::model::{Mode, Node, NodeAvailability, NodeDescription, NodeSpec, Serv
 use crate::store::{create, remove};
 
 #[test]
-fn tasks_of_a_lost_node_run_elsewhere_and_the_old_ones_go_when_it_returns() {
+fn lost_nodes_tasks_are_rescheduled_and_stopped_when_it_returns() {
     let mut world = World::new(3, 0);
     world.add_network("app", false);
     world.add_service("s", on_network(replicated(6, "x"), "app")).unwrap();
@@ -39,7 +39,7 @@ fn tasks_of_a_removed_node_are_orphaned_and_replaced() {
 }
 
 #[test]
-fn after_a_day_a_lost_node_holds_nothing() {
+fn tasks_of_a_lost_node_are_released_after_a_day() {
     let mut world = World::new(2, 0);
     world.add_network("app", false);
     world.add_service("s", on_network(replicated(2, "x"), "app")).unwrap();
@@ -53,7 +53,7 @@ fn after_a_day_a_lost_node_holds_nothing() {
 }
 
 #[test]
-fn a_node_that_never_came_is_forgotten_after_a_day() {
+fn node_that_never_registered_is_removed_after_a_day() {
     let mut world = World::new(1, 0);
     let spec = NodeSpec { availability: NodeAvailability::Active, ..NodeSpec::default() };
     let unseen = |id: &str| create(Node { id: id.into(), spec: spec.clone(), ..Node::default() });
@@ -93,9 +93,9 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// The checks of every tick hold throughout; and whatever happened, once it is over the swarm is as specified.
+    /// The invariants hold at every tick, and after any sequence of events the swarm converges to its spec.
     #[test]
-    fn whatever_happens_the_swarm_heals(events in proptest::collection::vec(event(), 1..25)) {
+    fn swarm_converges_after_random_faults_and_updates(events in proptest::collection::vec(event(), 1..25)) {
         let mut world = World::new(4, 0);
         world.add_network("app", false);
         world.add_service("s", published(on_network(replicated(3, "v0"), "app"), 0)).unwrap();
@@ -121,15 +121,15 @@ proptest! {
         world.ticks(150);
         prop_assert_eq!(world.images("s"), BTreeMap::from([("v9".to_owned(), 4)]));
         prop_assert_eq!(world.running().len(), 4);
-        // Nothing is decided any more.
+        // The reconcilers make no further changes.
         let version = world.view.version();
         world.ticks(3);
         prop_assert_eq!(world.view.version(), version);
     }
 
-    /// Nodes and services come and go; a global service is everywhere in the end, and what was removed is gone.
+    /// After random additions and removals, a global service runs on every node, and removed services are gone.
     #[test]
-    fn nodes_and_services_come_and_go(events in proptest::collection::vec((0..6_u8, 0..5_usize), 1..25)) {
+    fn swarm_converges_after_random_node_and_service_additions_and_removals(events in proptest::collection::vec((0..6_u8, 0..5_usize), 1..25)) {
         let mut world = World::new(3, 0);
         world.add_network("app", false);
         world.add_service("g", ServiceSpec {
@@ -182,7 +182,7 @@ proptest! {
     }
 
     #[test]
-    fn drains_in_any_order_leave_no_slot_twice_or_empty(order in proptest::collection::vec((0..4_usize, any::<bool>()), 1..12)) {
+    fn random_drains_leave_exactly_one_running_task_per_slot(order in proptest::collection::vec((0..4_usize, any::<bool>()), 1..12)) {
         let mut world = World::new(4, 0);
         world.add_service("s", replicated(5, "x")).unwrap();
         world.ticks(6);

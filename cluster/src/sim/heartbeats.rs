@@ -23,7 +23,7 @@ use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create, update
 use crate::timing::Timing;
 use crate::transport::Caller;
 
-/// Commits late, or nothing.
+/// A store whose commits are delayed or fail.
 struct Hampered {
     store: MemoryStore,
     clock: VirtualClock,
@@ -33,7 +33,7 @@ struct Hampered {
 }
 
 impl Hampered {
-    /// With so many nodes, and nothing in the way yet.
+    /// Creates a store with `nodes` nodes, and no delay or failure yet.
     async fn new(clock: &VirtualClock, nodes: usize) -> Arc<Self> {
         let store = MemoryStore::new();
         let nodes = (0..nodes).map(|number| create(Node { id: name(number).into(), ..Node::default() }));
@@ -77,21 +77,21 @@ fn name(number: usize) -> String {
     format!("node{number}")
 }
 
-/// That of a manager that leads from now on.
+/// The dispatcher of a newly elected leader.
 fn dispatcher(store: &Arc<Hampered>, stop: &CancellationToken) -> Dispatcher {
-    let surroundings = AgentEnv::simulated(Arc::new(store.clock.clone()), Arc::new(SystemRng));
-    Dispatcher::new(store.clone(), Timing::default(), surroundings, stop.clone())
+    let env = AgentEnv::simulated(Arc::new(store.clock.clone()), Arc::new(SystemRng));
+    Dispatcher::new(store.clone(), Timing::default(), env, stop.clone())
 }
 
-/// The session's id, and its stream, with which it ends.
+/// Returns the session's ID and its stream. Dropping the stream ends the session.
 async fn register(dispatcher: &Dispatcher, number: usize) -> (String, <Dispatcher as Service>::SessionStream) {
-    let answer = dispatcher.session(from_node(number, SessionRequest::default())).await.unwrap();
-    let mut stream = answer.into_inner();
+    let response = dispatcher.session(from_node(number, SessionRequest::default())).await.unwrap();
+    let mut stream = response.into_inner();
     (stream.next().await.unwrap().unwrap().session_id, stream)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_commit_gives_no_dead_node_more_time() {
+async fn slow_commits_do_not_extend_the_heartbeat_deadline_of_dead_nodes() {
     let (clock, stop) = (VirtualClock::new(), CancellationToken::new());
     let store = Hampered::new(&clock, 10).await;
     let dispatcher = dispatcher(&store, &stop);
@@ -104,7 +104,7 @@ async fn a_slow_commit_gives_no_dead_node_more_time() {
         sessions.push(register(&dispatcher, number).await);
     }
     store.seconds.store(6, Ordering::Relaxed);
-    // The one is silent from now on, the other three seconds later.
+    // node0 stops sending heartbeats now, and node1 three seconds later.
     for second in 0..30 {
         for (number, (session_id, _)) in sessions.iter().enumerate().skip(if second < 3 { 1 } else { 2 }) {
             let beat = HeartbeatRequest { session_id: session_id.clone(), ..HeartbeatRequest::default() };
@@ -120,11 +120,11 @@ async fn a_slow_commit_gives_no_dead_node_more_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_node_is_down_for_a_leader_that_could_not_be_called() {
+async fn nodes_are_not_marked_down_while_the_leader_was_unreachable() {
     let store = Hampered::new(&VirtualClock::new(), 1).await;
     let was_closed = AtomicBool::new(true);
-    let excuse = move || std::future::ready(was_closed.swap(false, Ordering::Relaxed)).boxed();
-    let dispatcher = dispatcher(&store, &CancellationToken::new()).with_unreachability_check(Box::new(excuse));
+    let was_unreachable = move || std::future::ready(was_closed.swap(false, Ordering::Relaxed)).boxed();
+    let dispatcher = dispatcher(&store, &CancellationToken::new()).with_unreachability_check(Box::new(was_unreachable));
     let silent = async {
         let _session = register(&dispatcher, 0).await;
         for is_down in [false, true] {
@@ -138,17 +138,17 @@ async fn no_node_is_down_for_a_leader_that_could_not_be_called() {
     }
 }
 
-/// Has a node without tasks in a swarm whose store is hampered as `talk` says.
-async fn with_one_node(talk: impl AsyncFnOnce(&Hampered, &Dispatcher)) {
+/// Runs `scenario` with a dispatcher, its store and one node without tasks.
+async fn with_one_node(scenario: impl AsyncFnOnce(&Hampered, &Dispatcher)) {
     let store = Hampered::new(&VirtualClock::new(), 1).await;
     let dispatcher = dispatcher(&store, &CancellationToken::new());
     tokio::select! {
         () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
-        () = talk(store.as_ref(), &dispatcher) => {}
+        () = scenario(store.as_ref(), &dispatcher) => {}
     }
 }
 
-/// A heartbeat of a node that cannot carry a network.
+/// A heartbeat that reports a network which the node cannot set up.
 fn lacking(session_id: &str) -> Request<HeartbeatRequest> {
     let failures = [("net".to_owned(), "no VXLAN".to_owned())].into();
     let network_report = Some(NetworkReport { failures, ..NetworkReport::default() });
@@ -156,10 +156,10 @@ fn lacking(session_id: &str) -> Request<HeartbeatRequest> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_takes_no_tasks_while_it_says_that_it_cannot_write() {
+async fn node_takes_no_tasks_while_it_reports_a_disk_or_network_error() {
     with_one_node(async |store, dispatcher| {
         let (session, _stream) = register(dispatcher, 0).await;
-        for (told, shown) in [
+        for (reported, expected) in [
             ("read-only\n", "takes no new tasks: read-only"),
             ("full", "takes no new tasks: read-only"),
             ("cannot change its networks: a", "takes no new tasks: cannot change its networks: a"),
@@ -167,18 +167,18 @@ async fn a_node_takes_no_tasks_while_it_says_that_it_cannot_write() {
             ("", ""),
         ] {
             let beat =
-                HeartbeatRequest { session_id: session.clone(), disk_trouble: told.into(), ..Default::default() };
+                HeartbeatRequest { session_id: session.clone(), disk_trouble: reported.into(), ..Default::default() };
             dispatcher.heartbeat(from_node(0, beat)).await.unwrap();
             let view = store.view();
-            assert_eq!(view.nodes()["node0"].status.message, shown);
-            assert_eq!(view.nodes()["node0"].may_take_tasks(), told.is_empty());
+            assert_eq!(view.nodes()["node0"].status.message, expected);
+            assert_eq!(view.nodes()["node0"].may_take_tasks(), reported.is_empty());
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_ends_no_session() {
+async fn full_disk_on_the_leader_does_not_end_node_sessions() {
     with_one_node(async |store, dispatcher| {
         let (session, _stream) = register(dispatcher, 0).await;
         let is_known = || store.view().nodes()["node0"].has_network_failure("net");
@@ -193,7 +193,7 @@ async fn a_full_disk_ends_no_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_register_again_once_every_manager_knows_what_they_tell() {
+async fn nodes_register_again_after_the_schema_level_rises() {
     with_one_node(async |store, dispatcher| {
         store.level.store(0, Ordering::Relaxed);
         let (session, _stream) = register(dispatcher, 0).await;
@@ -209,7 +209,7 @@ async fn nodes_register_again_once_every_manager_knows_what_they_tell() {
     .await;
 }
 
-/// The lengths of the messages that a node gets within seconds of its coming.
+/// The sizes of the messages that a node receives in the first seconds after it registers.
 async fn told(dispatcher: &Dispatcher, clock: &VirtualClock, number: usize) -> Vec<usize> {
     let mut session = dispatcher.session(from_node(number, SessionRequest::default())).await.unwrap().into_inner();
     let first = session.next().await.unwrap().unwrap();
@@ -222,7 +222,7 @@ async fn told(dispatcher: &Dispatcher, clock: &VirtualClock, number: usize) -> V
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_thousand_nodes_that_come_at_once_to_a_new_leader_cost_little() {
+async fn thousand_nodes_registering_at_once_need_few_commits_and_messages() {
     const NODES: usize = 1000;
     let clock = VirtualClock::new();
     let store = Hampered::new(&clock, NODES).await;
@@ -234,37 +234,37 @@ async fn a_thousand_nodes_that_come_at_once_to_a_new_leader_cost_little() {
         ..Task::default()
     };
     store.propose((0..NODES).map(|number| create(task(number))).collect()).await.unwrap();
-    // They join; then another manager leads, who knows nothing but what is stored.
+    // First the nodes join. Then they register with a new leader, which has only the stored state.
     for _ in 0..2 {
         let before = store.view().version();
         let dispatcher = dispatcher(&store, &CancellationToken::new());
         let all = join_all((0..NODES).map(|number| told(&dispatcher, &clock, number)));
-        let told = tokio::select! {
+        let received = tokio::select! {
             () = dispatcher.run(async { None }) => panic!("it ends when it is told to"),
             told = all => told,
         };
         let entries = store.view().version() - before;
         assert!(entries <= 20, "{entries} entries");
-        let most = told.iter().max_by_key(|messages| messages.iter().sum::<usize>()).unwrap();
-        assert!(most.len() <= 4 && most.iter().sum::<usize>() < 1024, "{most:?} octets");
-        assert!(told.iter().all(|messages| messages.len() >= 2), "everybody has a session and a task");
+        let largest = received.iter().max_by_key(|messages| messages.iter().sum::<usize>()).unwrap();
+        assert!(largest.len() <= 4 && largest.iter().sum::<usize>() < 1024, "{largest:?} octets");
+        assert!(received.iter().all(|messages| messages.len() >= 2), "everybody has a session and a task");
     }
 }
 
-/// What a new leader takes the second of three managers for, a moment after it is known that this one has led and does not answer.
+/// The state that a new leader gives the former leader, the second of three managers, shortly after finding it unreachable.
 async fn state_of_the_fallen(returns: bool) -> NodeState {
     let clock = VirtualClock::new();
     let store = Hampered::new(&clock, 3).await;
     let manager = |node: &Arc<Node>| update(Node { manager_status: Some(Default::default()), ..Node::clone(node) });
     store.propose(store.view().nodes().values().map(manager).collect()).await.unwrap();
     let before = dispatcher(&store, &CancellationToken::new());
-    let talk = async {
+    let scenario = async {
         let (_other, (session_id, _stream)) = (register(&before, 2).await, register(&before, 1).await);
         before.heartbeat(from_node(1, HeartbeatRequest { session_id, returns, ..Default::default() })).await.unwrap();
     };
     tokio::select! {
         () = before.run(async { None }) => panic!("it ends when it is told to"),
-        () = talk => {}
+        () = scenario => {}
     }
     let after = dispatcher(&store, &CancellationToken::new());
     tokio::select! {
@@ -276,13 +276,13 @@ async fn state_of_the_fallen(returns: bool) -> NodeState {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_leader_is_not_waited_for_unless_it_has_said_that_it_returns() {
+async fn dead_former_leader_is_marked_down_unless_it_announced_a_restart() {
     assert_eq!(state_of_the_fallen(false).await, NodeState::Down);
     assert_eq!(state_of_the_fallen(true).await, NodeState::Unknown);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_of_a_machine_is_refused_and_a_node_that_has_moved_is_not() {
+async fn session_of_a_cloned_node_is_rejected_but_a_moved_node_is_accepted() {
     let (clock, stop) = (VirtualClock::new(), CancellationToken::new());
     let store = Hampered::new(&clock, 1).await;
     let dispatcher = dispatcher(&store, &stop);
@@ -295,7 +295,7 @@ async fn a_copy_of_a_machine_is_refused_and_a_node_that_has_moved_is_not() {
         request.extensions_mut().get_mut::<Caller>().unwrap().addr = addr.parse().ok();
         request
     };
-    // Who has to ask again is no copy of himself.
+    // A node that retries a failed registration is not mistaken for a clone.
     store.is_full.store(true, Ordering::Relaxed);
     assert!(dispatcher.session(from("192.0.2.1:1")).await.is_err());
     store.is_full.store(false, Ordering::Relaxed);

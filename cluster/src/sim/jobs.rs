@@ -17,7 +17,7 @@ fn global_job(image: &str) -> ServiceSpec {
     ServiceSpec { mode: Mode::GlobalJob, ..replicated(0, image) }
 }
 
-/// Tasks of the present iteration that ended well.
+/// The tasks of the current iteration that completed successfully.
 fn completed<'w>(world: &'w World, service: &str) -> Vec<&'w Task> {
     let iteration = world.view.services()[service].job_iteration();
     let tasks = world.view.tasks_of_service(service).map(AsRef::as_ref);
@@ -25,14 +25,14 @@ fn completed<'w>(world: &'w World, service: &str) -> Vec<&'w Task> {
 }
 
 #[test]
-fn a_job_completes_so_many_tasks_and_never_runs_more_than_it_may() {
+fn replicated_job_reaches_total_completions_within_max_concurrent() {
     let mut world = World::new(3, 0);
     world.add_service("j", job(2, 5, "work")).unwrap();
-    for round in 0..5 {
+    for step in 0..5 {
         world.ticks(5);
         let up: Vec<_> = world.up("j").iter().map(|task| (task.id.to_string(), task.node_id.to_string())).collect();
-        assert_eq!(up.len(), if round < 4 { 2 } else { 1 }, "round {round}");
-        // One of them ends well.
+        assert_eq!(up.len(), if step < 4 { 2 } else { 1 }, "round {step}");
+        // One task exits successfully.
         world.machines[&up[0].1].with(&up[0].0, |container| container.running = false);
     }
     world.ticks(30);
@@ -45,8 +45,8 @@ fn a_job_completes_so_many_tasks_and_never_runs_more_than_it_may() {
 }
 
 #[test]
-fn only_failure_is_tried_again_and_never_more_often_than_the_policy_says() {
-    for (condition, image, made) in [
+fn job_retries_only_failed_tasks_and_within_the_restart_policy() {
+    for (condition, image, task_count) in [
         (RestartCondition::Any, "done", 1),
         (RestartCondition::None, "bad", 1),
         (RestartCondition::OnFailure, "bad", 3),
@@ -59,13 +59,13 @@ fn only_failure_is_tried_again_and_never_more_often_than_the_policy_says() {
         spec.task.restart = Some(policy);
         world.add_service("j", spec).unwrap();
         world.ticks(60);
-        assert_eq!(world.view.tasks_of_service("j").count(), made, "{condition:?} {image}");
+        assert_eq!(world.view.tasks_of_service("j").count(), task_count, "{condition:?} {image}");
         assert_eq!(completed(&world, "j").len(), usize::from(image == "done"));
     }
 }
 
 #[test]
-fn every_update_starts_a_job_anew_and_what_it_did_before_is_history() {
+fn job_update_starts_a_new_iteration_and_stops_the_previous_one() {
     let mut world = World::new(2, 0);
     world.set_fate("done", Fate::Completes);
     world.add_service("j", job(2, 2, "forever")).unwrap();
@@ -86,7 +86,7 @@ fn every_update_starts_a_job_anew_and_what_it_did_before_is_history() {
 }
 
 #[test]
-fn a_lost_task_is_made_elsewhere_and_a_completed_one_stays_done() {
+fn job_reschedules_lost_tasks_but_not_completed_ones() {
     let mut world = World::new(2, 0);
     world.set_fate("done", Fate::Completes);
     world.add_service("done", job(4, 4, "done")).unwrap();
@@ -99,11 +99,11 @@ fn a_lost_task_is_made_elsewhere_and_a_completed_one_stays_done() {
     world.ticks(10);
     assert_eq!(world.view.tasks_of_service("done").count(), 4);
     assert_eq!(world.up("j").iter().map(|task| task.node_id.as_str()).collect::<Vec<_>>(), ["node2", "node2"]);
-    // The lost node has ended its task well meanwhile, and tells it: the other one is for nothing.
+    // The lost node reports that its task completed meanwhile, so the replacement is no longer needed.
     world.machines["node0"].with(&lost.id, |container| container.running = false);
     let now = world.now_ns();
-    let told = world.view.tasks()[&lost.id].with_later_state(TaskState::Complete, "finished", now).unwrap();
-    world.commit(vec![update(told)]);
+    let reported = world.view.tasks()[&lost.id].with_later_state(TaskState::Complete, "finished", now).unwrap();
+    world.commit(vec![update(reported)]);
     world.heal("node0");
     world.ticks(6);
     assert_eq!(world.running().len(), 1);
@@ -111,7 +111,7 @@ fn a_lost_task_is_made_elsewhere_and_a_completed_one_stays_done() {
 }
 
 #[test]
-fn a_job_that_takes_no_updates_says_so() {
+fn job_rejects_update_config_rollback_config_and_mode_change() {
     let mut world = World::new(1, 0);
     let config = Some(UpdateConfig::default());
     let refused = world.add_service("j", ServiceSpec { update: config, ..job(1, 1, "work") }).unwrap_err();
@@ -124,7 +124,7 @@ fn a_job_that_takes_no_updates_says_so() {
 }
 
 #[test]
-fn a_global_job_runs_once_on_every_node_that_it_may_use() {
+fn global_job_runs_once_on_every_eligible_node() {
     let mut world = World::new(2, 0);
     world.set_fate("done", Fate::Completes);
     world.set_availability("node1", NodeAvailability::Drain).unwrap();

@@ -19,35 +19,35 @@ use crate::env::Chance;
 use crate::model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
 use crate::store::{ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_into_transactions};
 
-/// The world.
+/// A large simulated swarm.
 pub struct Large {
-    /// What it is made of.
+    /// The underlying simulation.
     pub world: World,
     reports: TaskStatusQueue,
     directory: Directory,
-    /// By node that is in touch: what it has been sent.
+    /// The assignments sent to each connected node.
     sent: BTreeMap<NodeId, SentAssignments>,
-    /// What was sent since somebody looked.
+    /// The traffic since the counters were last read.
     traffic: Traffic,
-    /// The nodes have acted on this.
+    /// The last view that the nodes have acted on.
     acted_on: Arc<View>,
-    /// But on these tasks, of which their nodes did not hear.
+    /// The tasks whose changes their nodes have not received.
     missed: Vec<(NodeId, TaskId)>,
 }
 
 /// What the leader has sent to the nodes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Traffic {
-    /// Who got something.
+    /// The nodes that received a message.
     pub nodes: BTreeSet<String>,
-    /// How many messages that took.
+    /// The number of messages.
     pub messages: usize,
     /// Length of all messages.
     pub bytes: usize,
 }
 
 impl Large {
-    /// So many nodes, without tasks.
+    /// Creates a swarm with `nodes` nodes and no tasks.
     pub fn new(nodes: usize) -> Self {
         let world = World::new(nodes, 1);
         let mut large = Self {
@@ -63,7 +63,7 @@ impl Large {
         large
     }
 
-    /// `service create`: so many tasks.
+    /// Runs `service create` with `tasks` replicas.
     ///
     /// # Errors
     /// As the control API says.
@@ -71,7 +71,7 @@ impl Large {
         self.world.add_service(name, replicated(tasks, "web:1"))
     }
 
-    /// `network create` and `service create`: so many tasks with a network of their own.
+    /// Runs `network create`, and `service create` with `tasks` replicas on that network.
     ///
     /// # Errors
     /// As the control API says.
@@ -82,32 +82,32 @@ impl Large {
         let request = CreateNetworkRequest { spec: Some(spec.into()) };
         let control = self.world.control.clone();
         let mut call = Control::create_network(&control, Request::new(request));
-        // It waits for the allocator.
-        let mut answer = (&mut call).now_or_never();
-        if answer.is_none() {
+        // The call waits for the allocator.
+        let mut response = (&mut call).now_or_never();
+        if response.is_none() {
             self.lead();
-            answer = call.now_or_never();
+            response = call.now_or_never();
         }
-        answer.unwrap_or_else(|| Err(Status::internal("the control API waits")))?;
+        response.unwrap_or_else(|| Err(Status::internal("the control API waits")))?;
         self.world.add_service(name, on_network(replicated(tasks, "web:1"), &network))
     }
 
     /// Every reconciler decides once.
     pub fn lead(&mut self) {
         let world = &mut self.world;
-        let mut brains = std::mem::take(&mut world.brains);
-        for brain in brains.all() {
+        let mut reconcilers = std::mem::take(&mut world.reconcilers);
+        for reconciler in reconcilers.all() {
             world.view = world.store.view();
-            let chance = world.chance.clone();
-            let decision = brain.decide(&world.view, world.now_ns(), &mut || chance.id());
+            let rng = world.rng.clone();
+            let decision = reconciler.decide(&world.view, world.now_ns(), &mut || rng.id());
             for TransactionBatch { actions, .. } in batch_into_transactions(decision.changes, TRANSACTION_ACTIONS_MAX) {
                 world.commit(actions);
             }
         }
-        world.brains = brains;
+        world.reconcilers = reconcilers;
     }
 
-    /// Every reachable node brings on the tasks of which something has changed.
+    /// Every reachable node advances the tasks that have changed.
     fn nodes_act(&mut self) {
         let view = self.world.store.view();
         let before = std::mem::replace(&mut self.acted_on, view.clone());
@@ -118,17 +118,17 @@ impl Large {
         let mut reports = Vec::new();
         let missed = std::mem::take(&mut self.missed);
         for (node, id) in touched.chain(missed).filter(|(node, _)| !self.world.cut_off.contains(node.as_str())) {
-            let Some(machine) = self.world.machines.get(node.as_str()) else { continue };
+            let Some(host) = self.world.machines.get(node.as_str()) else { continue };
             match view.tasks().get(&id) {
-                None => machine.remove(&id),
+                None => host.remove(&id),
                 Some(task) if task.state() < TaskState::Assigned => {}
-                Some(task) => reports.extend(act(machine, task.as_ref().clone(), now_ns).map(|status| (id, status))),
+                Some(task) => reports.extend(act(host, task.as_ref().clone(), now_ns).map(|status| (id, status))),
             }
         }
         self.report(reports);
     }
 
-    /// The leader commits what is new of what nodes say of their tasks.
+    /// The leader commits the changed task statuses that nodes report.
     fn report(&self, reports: impl IntoIterator<Item = (TaskId, TaskStatus)>) {
         let committed = self.reports.enqueue_reports(reports.into_iter().map(|(id, status)| (id, status.into())));
         let flushed = self.reports.commit_pending_reports(self.world.store.as_ref(), &self.world.clock).now_or_never();
@@ -136,7 +136,7 @@ impl Large {
         assert!(matches!(committed.now_or_never(), Some(Ok(Ok(())))), "the reports are not committed");
     }
 
-    /// Another manager leads, and knows what is in the store: every node tells it all that it has, and hears all that it needs.
+    /// Changes to a leader that has only the stored state. Every node reports all its tasks and receives all its assignments again.
     pub fn change_leader(&mut self) {
         self.world.change_leader(0);
         (self.directory, self.sent) = (Directory::default(), BTreeMap::new());
@@ -144,7 +144,7 @@ impl Large {
         self.report(view.tasks().values().map(|task| (task.id.clone(), task.status.clone())));
     }
 
-    /// The node is in touch again, and hears of all that it missed.
+    /// Reconnects the node, which receives the changes that it missed.
     pub fn heal(&mut self, node: &str) {
         self.world.heal(node);
         let containers = self.world.machines.get(node).map(Machine::containers).unwrap_or_default();
@@ -153,8 +153,8 @@ impl Large {
         self.sent.remove(node);
     }
 
-    /// The leader sends every reachable node what is new for it.
-    fn tell(&mut self) {
+    /// The leader sends every reachable node its changed assignments.
+    fn send_updates(&mut self) {
         let view = self.world.store.view();
         let nodes: Vec<NodeId> = match self.directory.advance_to_view(view.clone()) {
             AffectedNodes::All => view.nodes().keys().cloned().collect(),
@@ -165,9 +165,9 @@ impl Large {
             |node: &NodeId| view.nodes().contains_key(node) && !self.world.cut_off.contains(node.as_str());
         for node in nodes.into_iter().filter(is_in_touch) {
             let sent = self.sent.entry(node.clone()).or_default();
-            while let Some(parcel) = sent.compute_next_update(&tables, &node) {
-                // Written out, as it is for the node's connection.
-                self.traffic.bytes += std::hint::black_box(SplicedAssignments::from(parcel).encode_to_vec()).len();
+            while let Some(update) = sent.compute_next_update(&tables, &node) {
+                // Encode the message as the node's connection would.
+                self.traffic.bytes += std::hint::black_box(SplicedAssignments::from(update).encode_to_vec()).len();
                 self.traffic.messages += 1;
                 self.traffic.nodes.insert(node.to_string());
             }
@@ -179,13 +179,13 @@ impl Large {
         std::mem::take(&mut self.traffic)
     }
 
-    /// Rounds until nobody has anything left to do; how many.
+    /// Runs until nothing changes any more, and returns the number of iterations.
     pub fn settle(&mut self) -> usize {
         let mut rounds = 0;
         loop {
             let before = self.world.store.view().version();
             self.lead();
-            self.tell();
+            self.send_updates();
             self.nodes_act();
             self.world.view = self.world.store.view();
             self.world.pass(SECOND);
@@ -203,18 +203,18 @@ mod tests {
     use crate::sim::{Fate, scale};
 
     #[test]
-    fn who_has_nothing_to_do_with_a_change_hears_nothing() {
+    fn nodes_unaffected_by_a_new_service_receive_no_messages() {
         let mut large = Large::new(30);
         large.add_service_with_network("a", 100).unwrap();
         large.settle();
         assert_eq!(large.traffic().nodes.len(), 30);
         large.add_service_with_network("b", 3).unwrap();
         large.settle();
-        let concerned: BTreeSet<String> = large.world.up("b").iter().map(|task| task.node_id.to_string()).collect();
-        assert_eq!((concerned.len(), large.traffic().nodes), (3, concerned));
+        let affected: BTreeSet<String> = large.world.up("b").iter().map(|task| task.node_id.to_string()).collect();
+        assert_eq!((affected.len(), large.traffic().nodes), (3, affected));
     }
 
-    /// In a swarm of so many nodes with ten tasks each: transactions, messages, nodes that hear of it, and bytes.
+    /// The transactions, messages, notified nodes and bytes that a small service costs, with `nodes` nodes of ten tasks each.
     fn cost_of_a_small_service(nodes: usize) -> (u64, usize, usize, usize) {
         let mut large = Large::new(nodes);
         (0..nodes / 10).for_each(|index| large.add_service(&format!("web{index}"), 100).unwrap());
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_service_costs_the_same_in_a_small_and_in_a_large_swarm() {
+    fn small_service_needs_bounded_commits_and_messages_at_any_swarm_size() {
         let costs = [20, 300].map(cost_of_a_small_service);
         for (transactions, messages, nodes, bytes) in costs {
             assert!(transactions <= 12 && messages <= 40 && nodes == 10 && bytes < 32 << 10, "{costs:?}");
@@ -237,20 +237,20 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_changes_nothing_and_tells_every_node_what_it_has() {
+    fn leader_change_commits_nothing_and_resends_assignments_to_every_node() {
         let mut large = Large::new(20);
         large.add_service_with_network("a", 100).unwrap();
         large.settle();
         let (before, all) = (large.world.transactions(), large.traffic());
         large.change_leader();
         large.settle();
-        let again = large.traffic();
-        assert_eq!((large.world.transactions(), &again.nodes), (before, &all.nodes));
-        assert!(again.bytes < all.bytes);
+        let resent = large.traffic();
+        assert_eq!((large.world.transactions(), &resent.nodes), (before, &all.nodes));
+        assert!(resent.bytes < all.bytes);
     }
 
     #[test]
-    fn a_large_world_is_the_same_world() {
+    fn large_swarm_simulator_runs_services_and_recovers_from_node_loss() {
         let mut large = Large::new(5);
         large.add_service("a", 20).unwrap();
         large.add_service_with_network("b", 20).unwrap();
@@ -271,15 +271,15 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_not_walked_for_each_task_that_comes_or_fails() {
+    fn reconcilers_do_not_rescan_a_service_for_each_new_or_failed_task() {
         let mut large = Large::new(3);
         large.add_service("a", 5).unwrap();
         large.settle();
         large.world.set_fate("web:1", Fate::FailsToStart);
         large.world.update_service("a", scale(55)).unwrap();
-        for round in 0..15 {
+        for pass in 0..15 {
             let walks = View::count_task_scans(|| large.lead());
-            assert!(walks < 50, "{walks} in round {round}");
+            assert!(walks < 50, "{walks} in round {pass}");
             large.nodes_act();
             large.world.pass(10 * SECOND);
         }

@@ -36,11 +36,11 @@ use crate::timing::Timing;
 use crate::transport::{Caller, ConnectionKind, Managers, Peers};
 use crate::usage::UsageHub;
 
-/// A leader on a port of its own. Plain text: who calls stands in the user agent instead of a certificate.
+/// A leader on its own port, without TLS. The user agent identifies the caller instead of a certificate.
 pub(super) struct Leader {
     addr: SocketAddr,
     pub(super) logs: LogBroker,
-    looks: UsageHub,
+    usage_hub: UsageHub,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -49,7 +49,7 @@ impl Leader {
     async fn start(store: Arc<MemoryStore>) -> Self {
         let stop = CancellationToken::new();
         let dispatcher = Dispatcher::new(store.clone(), Timing::default(), AgentEnv::system(), stop.clone());
-        let (looks, logs) =
+        let (usage_hub, logs) =
             (dispatcher.usage_watchers(), LogBroker::new(store.clone(), AgentEnv::system(), stop.clone()));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
@@ -65,9 +65,15 @@ impl Leader {
             .add_service(DispatcherServer::with_interceptor(dispatcher.clone(), identify))
             .add_service(LogBrokerServer::with_interceptor(logs.clone(), identify));
         let serving = stop.clone();
-        let hearsay = Arc::new(|_: &str| PlacementHints::default());
-        let brains =
-            run_leader(store, AllocationLock::default(), hearsay, Timing::default(), AgentEnv::system(), stop.clone());
+        let placement_hints = Arc::new(|_: &str| PlacementHints::default());
+        let reconcilers = run_leader(
+            store,
+            AllocationLock::default(),
+            placement_hints,
+            Timing::default(),
+            AgentEnv::system(),
+            stop.clone(),
+        );
         let tasks = vec![
             tokio::spawn(async move {
                 let served = server.serve_with_incoming(TcpListenerStream::new(listener));
@@ -77,9 +83,9 @@ impl Leader {
                 }
             }),
             tokio::spawn(async move { dispatcher.run(async { None }).await }),
-            tokio::spawn(brains),
+            tokio::spawn(reconcilers),
         ];
-        Self { addr, logs, looks, stop, tasks }
+        Self { addr, logs, usage_hub, stop, tasks }
     }
 
     pub(super) async fn stop(self) {
@@ -90,7 +96,7 @@ impl Leader {
     }
 }
 
-/// A node's way to the leader.
+/// A node's connection to the leader.
 pub(super) struct Link {
     pub(super) node_id: String,
     pub(super) addr: watch::Receiver<SocketAddr>,
@@ -123,7 +129,7 @@ impl Swarm {
         Self::with_heartbeat(nodes, 700_000_000).await
     }
 
-    /// One without agents that gives up no session, however slow the test is that plays the node.
+    /// A swarm without agents whose sessions do not expire, however slow the test that acts as the node is.
     async fn patient() -> Self {
         Self::with_heartbeat(0, 3_600_000_000_000).await
     }
@@ -148,12 +154,12 @@ impl Swarm {
             let id = format!("node{index}");
             let node = Node { id: id.as_str().into(), ..Node::default() };
             swarm.store.propose(vec![create(node)]).await.unwrap();
-            let machine = Machine::new("machine");
-            machine.set_fate("missing", Fate::IsRejected);
-            swarm.machines.insert(id.clone(), machine);
+            let host = Machine::new("machine");
+            host.set_fate("missing", Fate::IsRejected);
+            swarm.machines.insert(id.clone(), host);
             swarm.start_agent(&id);
         }
-        // A service that comes before its nodes is not spread over them.
+        // Wait for the nodes, because a service that is created earlier is not spread over them.
         swarm
             .until("the nodes are ready", |view| {
                 view.nodes().values().filter(|node| node.may_take_tasks()).count() == nodes
@@ -179,12 +185,12 @@ impl Swarm {
             managers: Arc::new(Link { node_id: id.into(), addr: self.addr.subscribe() }),
             data_path_addr: format!("192.168.1.{}", id.trim_start_matches("node")),
             session: watch::Sender::new(None),
-            trouble: watch::Sender::new(None),
+            session_error: watch::Sender::new(None),
             health: crate::agent::HealthState::default(),
             authority: watch::Sender::default(),
             drain: Duration::from_millis(1),
             timing: Timing::default(),
-            surroundings: AgentEnv::system(),
+            env: AgentEnv::system(),
         });
         let running = tokio::spawn(agent.run(stop.clone()));
         self.agents.insert(id.into(), (stop, running));
@@ -213,7 +219,7 @@ impl Swarm {
         }
     }
 
-    pub(super) async fn until(&self, what: &str, condition: impl Fn(&View) -> bool) {
+    pub(super) async fn until(&self, description: &str, condition: impl Fn(&View) -> bool) {
         let mut watch = self.store.watch();
         let reached = async {
             while !condition(&watch.borrow_and_update().clone()) {
@@ -221,17 +227,21 @@ impl Swarm {
             }
         };
         let reached = tokio::time::timeout(Duration::from_secs(60), reached).await;
-        assert!(reached.is_ok(), "not reached: {what}\n{:#?}", self.store.view().tasks());
+        assert!(reached.is_ok(), "not reached: {description}\n{:#?}", self.store.view().tasks());
     }
 
-    pub(super) async fn until_machines(&self, what: &str, condition: impl Fn(&BTreeMap<String, Machine>) -> bool) {
+    pub(super) async fn until_machines(
+        &self,
+        description: &str,
+        condition: impl Fn(&BTreeMap<String, Machine>) -> bool,
+    ) {
         for _ in 0..6000 {
             if condition(&self.machines) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("not reached: {what}");
+        panic!("not reached: {description}");
     }
 }
 
@@ -240,21 +250,21 @@ pub(super) fn up(view: &View, service: &str) -> usize {
     view.tasks_of_service(service).filter(up).count()
 }
 
-fn live(machines: &BTreeMap<String, Machine>) -> usize {
-    machines.values().map(|m| m.containers().values().filter(|c| c.running).count()).sum()
+fn live(hosts: &BTreeMap<String, Machine>) -> usize {
+    hosts.values().map(|m| m.containers().values().filter(|c| c.running).count()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_comes_up_is_scaled_and_goes() {
+async fn service_is_created_scaled_and_removed_through_real_agents() {
     let swarm = Swarm::new(2).await;
-    // A node that has its certificate and never came harms nobody.
+    // A node that has a certificate but never registered must not affect the service.
     let absent = Node { id: "absent".into(), ..Node::default() };
     swarm.store.propose(vec![create(absent)]).await.unwrap();
     swarm.add_service("s", published(on_network(replicated(4, "x"), "app"), 8080)).await;
     swarm.until("four tasks run", |view| up(view, "s") == 4).await;
-    let all_serving = |machines: &BTreeMap<String, Machine>| {
-        machines.values().all(|machine| {
-            let network = machine.network().unwrap_or_default().tables;
+    let all_serving = |hosts: &BTreeMap<String, Machine>| {
+        hosts.values().all(|host| {
+            let network = host.network().unwrap_or_default().tables;
             let serving = network.endpoints.iter().filter(|e| e.serving && e.network_id == "ingress");
             let ports = network.services.iter().find(|s| s.network_id == "ingress").map(|s| s.ports.clone());
             serving.count() == 4 && ports.is_some_and(|p| p[0].published_port == 8080)
@@ -263,24 +273,24 @@ async fn a_service_comes_up_is_scaled_and_goes() {
     swarm.until_machines("every node knows all four", all_serving).await;
     swarm.change_spec("s", scale(1)).await;
     swarm.until("one task is left", |view| view.tasks().len() == 1 && up(view, "s") == 1).await;
-    let one = |machines: &BTreeMap<_, Machine>| machines.values().map(|m| m.containers().len()).sum::<usize>() == 1;
+    let one = |hosts: &BTreeMap<_, Machine>| hosts.values().map(|m| m.containers().len()).sum::<usize>() == 1;
     swarm.until_machines("one container is left", one).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_reach_the_containers_that_run() {
+async fn changed_memory_limit_is_applied_to_running_containers() {
     let mut swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(2, "x")).await;
     swarm.until("two tasks run", |view| up(view, "s") == 2).await;
     let before: Vec<TaskId> = swarm.machines["node0"].containers().into_keys().collect();
     let limited = |bytes: i64| {
-        move |machines: &BTreeMap<String, Machine>| {
-            machines["node0"].containers().values().all(|found| found.running && found.memory_bytes == bytes)
+        move |hosts: &BTreeMap<String, Machine>| {
+            hosts["node0"].containers().values().all(|found| found.running && found.memory_bytes == bytes)
         }
     };
     swarm.change_spec("s", |spec| spec.task.resources.limits.memory_bytes = 64 << 20).await;
     swarm.until_machines("both are limited", limited(64 << 20)).await;
-    // An agent that was away does not know whether it had changed them.
+    // A restarted agent does not know whether it has applied the limits.
     swarm.stop_agent("node0").await;
     before.iter().for_each(|task| swarm.machines["node0"].with(task, |found| found.memory_bytes = 0));
     swarm.start_agent("node0");
@@ -289,7 +299,7 @@ async fn limits_reach_the_containers_that_run() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_starts_again_adopts_what_runs_without_a_leader() {
+async fn restarted_agent_adopts_running_containers_without_a_leader() {
     let mut swarm = Swarm::new(1).await;
     swarm.add_service("s", on_network(replicated(2, "x"), "app")).await;
     swarm.until("two tasks run", |view| up(view, "s") == 2).await;
@@ -298,12 +308,11 @@ async fn an_agent_that_starts_again_adopts_what_runs_without_a_leader() {
     assert_eq!(live(&swarm.machines), 2);
     swarm.machines["node0"].forget_network();
     swarm.start_agent("node0");
-    let repaired = |machines: &BTreeMap<String, Machine>| {
-        machines["node0"].network().is_some_and(|n| n.tables.networks.len() == 2)
-    };
+    let repaired =
+        |hosts: &BTreeMap<String, Machine>| hosts["node0"].network().is_some_and(|n| n.tables.networks.len() == 2);
     swarm.until_machines("the data plane is made again", repaired).await;
     assert_eq!(live(&swarm.machines), 2);
-    // One ends meanwhile; the next leader hears of it.
+    // A container exits while there is no leader. The agent reports that to the next one.
     let victim = swarm.machines["node0"].containers().into_keys().next().unwrap();
     swarm.machines["node0"].with(&victim, |c| (c.running, c.exit_code) = (false, 9));
     let leader = Leader::start(swarm.store.clone()).await;
@@ -320,7 +329,7 @@ async fn an_agent_that_starts_again_adopts_what_runs_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_node_is_down_and_its_tasks_move_and_are_stopped_on_its_return() {
+async fn missed_heartbeats_move_tasks_and_old_ones_stop_when_the_node_returns() {
     let mut swarm = Swarm::new(2).await;
     swarm.add_service("s", replicated(4, "x")).await;
     swarm.until("four tasks run", |view| up(view, "s") == 4).await;
@@ -332,32 +341,32 @@ async fn a_silent_node_is_down_and_its_tasks_move_and_are_stopped_on_its_return(
                 && view.tasks_of_node("node1").all(|t| t.desired_state > TaskState::Running)
         })
         .await;
-    let goes_on = |machines: &BTreeMap<String, Machine>| {
-        let alone = machines["node1"].containers().values().filter(|c| c.running).count();
-        alone == 2 && live(machines) == 6
+    let goes_on = |hosts: &BTreeMap<String, Machine>| {
+        let on_lost_node = hosts["node1"].containers().values().filter(|c| c.running).count();
+        on_lost_node == 2 && live(hosts) == 6
     };
     swarm.until_machines("what the lost node has goes on", goes_on).await;
     swarm.start_agent("node1");
-    swarm.until_machines("the old ones are stopped", |machines| live(machines) == 4).await;
+    swarm.until_machines("the old ones are stopped", |hosts| live(hosts) == 4).await;
     assert!(!swarm.machines["node1"].containers().values().any(|c| c.running));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unhealthy_task_gets_no_connections_while_it_is_being_stopped() {
+async fn unhealthy_task_gets_no_connections_while_it_stops() {
     let swarm = Swarm::new(2).await;
     swarm.add_service("s", on_network(replicated(2, "x"), "app")).await;
     swarm.until("two tasks run", |view| up(view, "s") == 2).await;
     let victim = swarm.store.view().tasks_of_node("node0").next().unwrap().id.clone();
-    let machine = &swarm.machines["node0"];
-    machine.set_stubborn(true);
-    machine.with(&victim, |c| c.sick = true);
-    let drained = |machines: &BTreeMap<String, Machine>| {
-        let network = machines["node1"].network().unwrap_or_default().tables;
+    let host = &swarm.machines["node0"];
+    host.set_stubborn(true);
+    host.with(&victim, |c| c.sick = true);
+    let drained = |hosts: &BTreeMap<String, Machine>| {
+        let network = hosts["node1"].network().unwrap_or_default().tables;
         network.endpoints.iter().any(|e| victim == e.task_id && e.draining && !e.serving)
     };
     swarm.until_machines("the other node drains it", drained).await;
-    assert!(machine.containers()[&victim].running);
-    machine.set_stubborn(false);
+    assert!(host.containers()[&victim].running);
+    host.set_stubborn(false);
     let failed = |t: &Arc<Task>| {
         t.state() == TaskState::Failed && t.status.err == "task: unhealthy container" && !t.status.draining
     };
@@ -366,7 +375,7 @@ async fn an_unhealthy_task_gets_no_connections_while_it_is_being_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_that_does_not_exist_rejects_the_task_with_the_reason() {
+async fn task_with_a_missing_image_is_rejected_with_the_reason() {
     let swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(1, "missing")).await;
     let rejected = |t: &Arc<Task>| t.state() == TaskState::Rejected && t.status.err == "No such image: missing";
@@ -374,17 +383,17 @@ async fn an_image_that_does_not_exist_rejects_the_task_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn containers_of_forgotten_tasks_are_removed() {
+async fn agent_removes_containers_of_unknown_tasks() {
     let mut swarm = Swarm::new(1).await;
     swarm.until("the node is ready", |view| view.nodes()["node0"].status.state == NodeState::Ready).await;
     swarm.stop_agent("node0").await;
     swarm.machines["node0"].with("stranger", |c| c.running = true);
     swarm.start_agent("node0");
-    swarm.until_machines("the stranger is gone", |machines| machines["node0"].containers().is_empty()).await;
+    swarm.until_machines("the stranger is gone", |hosts| hosts["node0"].containers().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_clean_up_spares_the_tasks_that_came_meanwhile() {
+async fn delayed_orphan_cleanup_keeps_containers_of_newly_assigned_tasks() {
     let mut swarm = Swarm::new(1).await;
     swarm.stop_agent("node0").await;
     swarm.machines["node0"].with("stranger", |c| c.running = true);
@@ -393,18 +402,18 @@ async fn a_late_clean_up_spares_the_tasks_that_came_meanwhile() {
     swarm.add_service("s", replicated(2, "x")).await;
     swarm.until("both run", |view| up(view, "s") == 2).await;
     swarm.machines["node0"].set_blind(false);
-    let gone = |machines: &BTreeMap<String, Machine>| !machines["node0"].containers().contains_key("stranger");
-    swarm.until_machines("the stranger is gone", gone).await;
+    let is_removed = |hosts: &BTreeMap<String, Machine>| !hosts["node0"].containers().contains_key("stranger");
+    swarm.until_machines("the stranger is gone", is_removed).await;
     assert_eq!(live(&swarm.machines), 2);
     assert_eq!(swarm.store.view().tasks().len(), 2, "none was replaced");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_sees_and_reports_its_own_tasks_only() {
+async fn node_receives_and_may_report_only_its_assigned_tasks() {
     let mut swarm = Swarm::new(2).await;
     swarm.add_service("s", replicated(2, "x")).await;
     swarm.until("both run", |view| up(view, "s") == 2).await;
-    // The node's own agent would take its session back.
+    // Stop the node's real agent, which would replace the test's session.
     swarm.stop_agent("node1").await;
     let view = swarm.store.view();
     let foreign = view.tasks_of_node("node0").next().unwrap().id.clone();
@@ -427,13 +436,13 @@ async fn a_node_sees_and_reports_its_own_tasks_only() {
     let guessed = HeartbeatRequest { session_id: "guessed".into(), ..HeartbeatRequest::default() };
     let other = client.heartbeat(guessed).await.unwrap_err();
     assert_eq!(other.code(), Code::FailedPrecondition);
-    let stranger = Link { node_id: "nobody".into(), addr: watch::Sender::new(leader.addr).subscribe() };
-    let mut client = DispatcherClient::new(stranger.channel(ConnectionKind::Calls).await.unwrap());
+    let unknown_node = Link { node_id: "nobody".into(), addr: watch::Sender::new(leader.addr).subscribe() };
+    let mut client = DispatcherClient::new(unknown_node.channel(ConnectionKind::Calls).await.unwrap());
     assert_eq!(client.session(SessionRequest::default()).await.unwrap_err().code(), Code::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() {
+async fn agent_switches_to_a_preferred_manager_only_if_it_reaches_the_leader() {
     let swarm = Swarm::patient().await;
     swarm.store.propose(vec![create(Node { id: "node".into(), ..Node::default() })]).await.unwrap();
     let link = Link { node_id: "node".into(), addr: swarm.addr.subscribe() };
@@ -447,7 +456,7 @@ async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() 
     let (good, clock) = (swarm.addr.borrow().to_string(), AgentEnv::system().clock);
     let peers = Arc::new(peers);
     let goes_over = async |session: &str| {
-        // Each name has an order of its own: in half of them the leader comes first.
+        // Each node name orders the managers differently. For half of the names, the leader is first.
         for name in (0..64).map(|number| format!("node{number}")) {
             let [used, good] =
                 ["127.0.0.1:1".to_owned(), good.clone()].map(|addr| ManagerPeer { addr, ..ManagerPeer::default() });
@@ -464,7 +473,7 @@ async fn a_manager_that_a_node_would_rather_use_has_to_reach_the_leader_first() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_registers_without_end_is_slowed_down() {
+async fn repeated_node_registrations_are_rate_limited() {
     let swarm = Swarm::new(0).await;
     let node = Node { id: "eager".into(), ..Node::default() };
     swarm.store.propose(vec![create(node)]).await.unwrap();
@@ -484,7 +493,7 @@ async fn a_node_that_registers_without_end_is_slowed_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_path_that_no_node_could_use_is_refused() {
+async fn registration_with_an_unusable_data_path_address_is_rejected() {
     let swarm = Swarm::new(0).await;
     let node = Node { id: "odd".into(), ..Node::default() };
     swarm.store.propose(vec![create(node)]).await.unwrap();
@@ -500,7 +509,7 @@ async fn a_data_path_that_no_node_could_use_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_nodes_with_one_address_are_not_let_in_while_the_first_answers() {
+async fn node_with_the_address_of_a_live_node_cannot_register() {
     let swarm = Swarm::patient().await;
     let mut clients = Vec::new();
     for id in ["first", "second"] {
@@ -520,7 +529,7 @@ async fn two_nodes_with_one_address_are_not_let_in_while_the_first_answers() {
         "{}",
         refused.message()
     );
-    // The same machine may have joined anew: it has left, or nothing is heard of what it was.
+    // The same host may join again as a new node, once the old node has left or is silent.
     clients[0].sign_off(SignOffRequest {}).await.unwrap();
     clients[1].session(request).await.unwrap();
 }
@@ -530,21 +539,21 @@ fn all_lines(follow: bool) -> LogOptions {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logs_come_from_all_tasks_and_name_them() {
+async fn service_logs_include_all_tasks_with_their_task_and_node_ids() {
     let swarm = Swarm::new(2).await;
     swarm.add_service("s", replicated(2, "x")).await;
     swarm.until("both run", |view| up(view, "s") == 2).await;
     let leader = swarm.leader.as_ref().unwrap();
-    let mut heard: BTreeMap<(TaskId, NodeId), Vec<String>> = BTreeMap::new();
+    let mut received: BTreeMap<(TaskId, NodeId), Vec<String>> = BTreeMap::new();
     for attempt in 0..200 {
-        heard.clear();
+        received.clear();
         let mut complete = true;
         let mut stream = leader.logs.service_logs("s", all_lines(false), BTreeMap::new()).unwrap();
         while let Some(message) = stream.next().await {
             match message {
-                Ok(said) => spoken(said).into_iter().for_each(|line| {
+                Ok(output) => spoken(output).into_iter().for_each(|line| {
                     let text = String::from_utf8(line.line.data).unwrap();
-                    heard.entry((line.task_id, line.node_id)).or_default().push(text);
+                    received.entry((line.task_id, line.node_id)).or_default().push(text);
                 }),
                 // The agents have not subscribed yet.
                 Err(_) => complete = false,
@@ -557,14 +566,14 @@ async fn logs_come_from_all_tasks_and_name_them() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let tasks: Vec<_> = swarm.store.view().tasks().values().map(|t| (t.id.clone(), t.node_id.clone())).collect();
-    assert_eq!(heard.keys().cloned().collect::<Vec<_>>(), tasks);
-    assert!(heard.values().all(|lines| lines == &["one", "two"]));
-    // In order of time, from whichever node.
+    assert_eq!(received.keys().cloned().collect::<Vec<_>>(), tasks);
+    assert!(received.values().all(|lines| lines == &["one", "two"]));
+    // Lines are ordered by time across nodes.
     let mut follow = leader.logs.service_logs("s", all_lines(true), BTreeMap::new()).unwrap();
     assert_eq!(lines(&mut follow, 4).await, ["one", "one", "two", "two"]);
     swarm.machines["node1"].say("three");
     assert_eq!(lines(&mut follow, 1).await, ["three"]);
-    // Whoever has some of it from another leader gets the rest.
+    // A client that received some lines from another leader gets only the rest.
     let last = tasks.iter().map(|(task, _)| (task.clone(), 1)).collect();
     let mut rest = leader.logs.service_logs("s", all_lines(true), last).unwrap();
     assert_eq!(lines(&mut rest, 3).await, ["two", "two", "three"]);
@@ -576,25 +585,25 @@ async fn logs_come_from_all_tasks_and_name_them() {
     );
 }
 
-fn spoken(said: LogOutput) -> Vec<TaskLine> {
-    match said {
+fn spoken(output: LogOutput) -> Vec<TaskLine> {
+    match output {
         LogOutput::Lines(lines) => lines,
         LogOutput::Notice(_) => Vec::new(),
     }
 }
 
-/// The next so many lines.
+/// Reads the next `count` lines.
 async fn lines(stream: &mut BoxStream<'static, Result<LogOutput, crate::Error>>, count: usize) -> Vec<String> {
     let mut lines = Vec::new();
     while lines.len() < count {
-        let said = tokio::time::timeout(Duration::from_secs(60), stream.next()).await.unwrap().unwrap().unwrap();
-        lines.extend(spoken(said).into_iter().map(|line| String::from_utf8(line.line.data).unwrap()));
+        let output = tokio::time::timeout(Duration::from_secs(60), stream.next()).await.unwrap().unwrap().unwrap();
+        lines.extend(spoken(output).into_iter().map(|line| String::from_utf8(line.line.data).unwrap()));
     }
     lines
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followed_logs_go_on_with_a_new_agent_and_end_with_the_leader_aloud() {
+async fn followed_logs_survive_an_agent_restart_and_fail_on_leader_change() {
     let mut swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(1, "x")).await;
     swarm.until("it runs", |view| up(view, "s") == 1).await;
@@ -612,7 +621,7 @@ async fn followed_logs_go_on_with_a_new_agent_and_end_with_the_leader_aloud() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_abandoned_follower_leaves_nothing_on_the_manager_and_on_the_worker() {
+async fn dropped_log_follower_frees_its_subscription_and_readers() {
     let swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(2, "x")).await;
     swarm.until("both run", |view| up(view, "s") == 2).await;
@@ -620,17 +629,17 @@ async fn an_abandoned_follower_leaves_nothing_on_the_manager_and_on_the_worker()
     for _ in 0..20 {
         let mut stream = logs.service_logs("s", all_lines(true), BTreeMap::new()).unwrap();
         lines(&mut stream, 4).await;
-        // From now on they are silent.
-        swarm.until_machines("both are followed", |machines| machines["node0"].readers() == 2).await;
+        // The tasks log nothing more from here on.
+        swarm.until_machines("both are followed", |hosts| hosts["node0"].readers() == 2).await;
         assert_eq!(logs.subscription_count(), 1);
         drop(stream);
-        swarm.until_machines("nobody reads", |machines| machines["node0"].readers() == 0).await;
+        swarm.until_machines("nobody reads", |hosts| hosts["node0"].readers() == 0).await;
         assert_eq!(logs.subscription_count(), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_takes_no_orders_begins_anew_without_those_that_nobody_reads() {
+async fn log_subscription_stream_ends_when_the_node_does_not_read_it() {
     let mut swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(1, "x")).await;
     swarm.until("it runs", |view| up(view, "s") == 1).await;
@@ -639,7 +648,7 @@ async fn a_node_that_takes_no_orders_begins_anew_without_those_that_nobody_reads
     let mut request = Request::new(ListenSubscriptionsRequest {});
     let (node_id, cluster_id) = ("node0".into(), "cluster".into());
     request.extensions_mut().insert(Caller { node_id, role: NodeRole::Worker, cluster_id, addr: None });
-    // Nobody takes what is ordered here; more readers than orders have room come and go.
+    // The test does not read this stream, and opens more subscriptions than its queue holds.
     let orders = log_broker_server::LogBroker::listen_subscriptions(&logs, request).await.unwrap().into_inner();
     let readers: Vec<_> =
         (0..NODE_DEPTH + 50).map(|_| logs.service_logs("s", all_lines(true), BTreeMap::new()).unwrap()).collect();
@@ -668,7 +677,7 @@ pub(super) async fn silent(swarm: &Swarm, node: &str) -> tonic::Streaming<Subscr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logs_end_when_the_asked_agent_was_replaced_at_once() {
+async fn service_logs_end_with_an_error_when_the_queried_agent_is_replaced() {
     let mut swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(1, "x")).await;
     swarm.until("it runs", |view| up(view, "s") == 1).await;
@@ -683,7 +692,7 @@ async fn logs_end_when_the_asked_agent_was_replaced_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_is_told() {
+async fn removing_a_node_with_a_live_agent_orphans_its_tasks() {
     let swarm = Swarm::new(1).await;
     swarm.add_service("s", replicated(1, "x")).await;
     swarm.until("it runs", |view| up(view, "s") == 1).await;
@@ -694,32 +703,33 @@ async fn a_removed_node_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_tell_what_tasks_use_as_long_as_somebody_looks() {
+async fn nodes_report_task_usage_while_a_client_subscribes() {
     let swarm = Swarm::new(2).await;
     swarm.add_service("s", replicated(3, "x")).await;
     swarm.until("they run", |view| up(view, "s") == 3).await;
-    let look = swarm.leader.as_ref().unwrap().looks.subscribe();
-    let measured =
-        || look.latest_reports().values().flat_map(BTreeMap::values).filter(|usage| usage.memory_bytes > 0).count();
+    let subscription = swarm.leader.as_ref().unwrap().usage_hub.subscribe();
+    let measured = || {
+        subscription.latest_reports().values().flat_map(BTreeMap::values).filter(|usage| usage.memory_bytes > 0).count()
+    };
     swarm.until_machines("all are measured", |_| measured() == 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_under_load_gets_more_tasks() {
+async fn autoscaler_adds_tasks_under_cpu_load() {
     let swarm = Swarm::new(2).await;
     let limits = Autoscale { min_replicas: 1, max_replicas: 3, cpu_percent: 50, memory_percent: 0 };
     swarm.add_service("s", ServiceSpec { autoscale: Some(limits), ..replicated(1, "x") }).await;
     swarm.until("it is measured", |view| view.services()["s"].autoscale.is_some()).await;
     assert_eq!(up(&swarm.store.view(), "s"), 1);
-    let only = swarm.store.view().tasks_of_service("s").next().map(|task| (task.id.clone(), task.node_id.clone()));
-    let (task, node) = only.unwrap();
+    let only_task = swarm.store.view().tasks_of_service("s").next().map(|task| (task.id.clone(), task.node_id.clone()));
+    let (task, node) = only_task.unwrap();
     swarm.machines[node.as_str()].with(&task, |container| container.busy_ns = Some(0));
     swarm.until("two share the load", |view| up(view, "s") == 2).await;
     assert!(swarm.store.view().services()["s"].autoscale.unwrap().cpu_percent > 50);
 }
 
 #[tokio::test]
-async fn the_managers_keep_little_of_a_node_that_tells_much() {
+async fn oversized_node_description_and_network_report_are_not_stored() {
     let swarm = Swarm::patient().await;
     swarm.store.propose(vec![create(Node { id: "odd".into(), ..Node::default() })]).await.unwrap();
     let link = Link { node_id: "odd".into(), addr: swarm.addr.subscribe() };

@@ -24,52 +24,52 @@ use crate::model::{
 };
 use crate::store::LEVEL;
 
-/// What becomes of the containers of an image, beyond obeying.
+/// The simulated behaviour of an image's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fate {
-    /// They run until they are stopped.
+    /// Containers run until they are stopped.
     #[default]
     Runs,
-    /// They end with an error as soon as they run.
+    /// Containers exit with an error as soon as they run.
     Fails,
-    /// They never come to run.
+    /// Containers fail to start.
     FailsToStart,
     /// There is no such image.
     IsRejected,
-    /// They end well as soon as they run.
+    /// Containers exit successfully as soon as they run.
     Completes,
-    /// They run, and their health check never says that they are well.
+    /// Containers run, but never become healthy.
     NeverReady,
 }
 
 /// A task's container.
 #[derive(Debug, Clone, Default)]
 pub struct Container {
-    /// Of what it was made.
+    /// The image that the container was created from.
     pub image: String,
-    /// With what that was pulled.
+    /// The credentials that the image was pulled with.
     pub registry_auth: String,
     /// Its process runs.
     pub running: bool,
     /// Its process ran once.
     pub started: bool,
-    /// How its process ended.
+    /// The process's exit code.
     pub exit_code: i32,
     /// Its health check fails.
     pub sick: bool,
-    /// The secrets and configs that it was handed.
+    /// The secrets and configs passed to the container.
     pub blobs: Vec<Arc<AssignedBlob>>,
-    /// How long it was last told that it may run.
+    /// The last lease duration sent to the container.
     pub lease: Option<Duration>,
     /// Memory that it may use, in bytes; 0: no limit.
     pub memory_bytes: i64,
-    /// The signals that its programs got.
+    /// The signals that its processes received.
     pub signals: Vec<String>,
-    /// It uses all processors that it can get; for how long so far, nanoseconds.
+    /// If set, the container saturates all CPUs; the value is its CPU time so far, in nanoseconds.
     pub busy_ns: Option<u64>,
 }
 
-/// The machine. Clones are the same machine.
+/// A simulated host. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Machine(Arc<Inner>);
 
@@ -77,30 +77,30 @@ pub struct Machine(Arc<Inner>);
 struct Inner {
     name: String,
     containers: Mutex<BTreeMap<TaskId, Container>>,
-    fates: Mutex<BTreeMap<String, Fate>>,
+    behaviours: Mutex<BTreeMap<String, Fate>>,
     network: Mutex<Option<NodeNetwork>>,
-    /// What each of its containers has said, one nanosecond apart.
+    /// The log lines of every container, one nanosecond apart.
     lines: Mutex<Vec<Vec<u8>>>,
-    /// Held by everybody who reads what its containers say.
+    /// Each log reader holds a clone.
     readers: Arc<()>,
-    /// It cannot be looked at for strangers.
+    /// Whether listing the host's task containers fails.
     blind: AtomicBool,
-    /// Its containers do not stop.
+    /// Whether stopping a container hangs.
     stubborn: watch::Sender<bool>,
     changes: watch::Sender<u64>,
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Machine {
-    /// A machine without containers; its host name is `name`.
+    /// A host without containers, whose hostname is `name`.
     pub fn new(name: &str) -> Self {
         Self(Arc::new(Inner {
             name: name.into(),
             containers: Mutex::default(),
-            fates: Mutex::default(),
+            behaviours: Mutex::default(),
             network: Mutex::default(),
             lines: Mutex::new(vec![b"one".to_vec(), b"two".to_vec()]),
             readers: Arc::default(),
@@ -120,53 +120,53 @@ impl Machine {
         lock(&self.0.containers).iter().filter(|(_, found)| found.running).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Says what becomes of an image's containers.
-    pub fn set_fate(&self, image: &str, fate: Fate) {
-        lock(&self.0.fates).insert(image.to_owned(), fate);
+    /// Sets the behaviour of an image's containers.
+    pub fn set_fate(&self, image: &str, behaviour: Fate) {
+        lock(&self.0.behaviours).insert(image.to_owned(), behaviour);
     }
 
     fn fate(&self, image: &str) -> Fate {
-        lock(&self.0.fates).get(image).copied().unwrap_or_default()
+        lock(&self.0.behaviours).get(image).copied().unwrap_or_default()
     }
 
-    /// Changes a task's container behind everybody's back; makes it if there is none.
+    /// Modifies a task's container directly, bypassing the agent. Creates it if it is missing.
     pub fn with(&self, task: &str, work: impl FnOnce(&mut Container)) {
         work(lock(&self.0.containers).entry(task.into()).or_default());
         self.0.changes.send_modify(|count| *count += 1);
     }
 
-    /// Its containers say a line more.
+    /// Appends a line to every container's log.
     pub fn say(&self, text: &str) {
         lock(&self.0.lines).push(text.into());
         self.0.changes.send_modify(|count| *count += 1);
     }
 
-    /// How many read what its containers say.
+    /// The number of active log readers.
     pub fn readers(&self) -> usize {
         Arc::strong_count(&self.0.readers) - 1
     }
 
-    /// Whether it refuses to be looked at for strangers.
+    /// Sets whether listing the host's task containers fails.
     pub fn set_blind(&self, blind: bool) {
         self.0.blind.store(blind, Ordering::Relaxed);
     }
 
-    /// Whether its containers refuse to stop.
+    /// Sets whether stopping a container hangs.
     pub fn set_stubborn(&self, stubborn: bool) {
         self.0.stubborn.send_replace(stubborn);
     }
 
-    /// The data plane that it was told to make, if any.
+    /// The last data plane configuration applied, if any.
     pub fn network(&self) -> Option<NodeNetwork> {
         lock(&self.0.network).clone()
     }
 
-    /// Its data plane is gone, as after a boot.
+    /// Drops the data plane, as a reboot would.
     pub fn forget_network(&self) {
         *lock(&self.0.network) = None;
     }
 
-    /// Containers whose fate is to end by themselves do so.
+    /// Ends the running containers whose image is set to exit by itself.
     pub fn fates_come_true(&self) {
         for (task, container) in self.containers().into_iter().filter(|(_, found)| found.running) {
             match self.fate(&container.image) {
@@ -177,10 +177,10 @@ impl Machine {
         }
     }
 
-    /// Makes a task's container.
+    /// Creates a task's container.
     ///
     /// # Errors
-    /// If that is the fate of its image.
+    /// If the image is set to be rejected.
     pub fn prepare(&self, task: &str, image: &str) -> Result<(), ExecutorError> {
         if self.fate(image) == Fate::IsRejected {
             return Err(ExecutorError::Fatal(format!("No such image: {image}")));
@@ -192,7 +192,7 @@ impl Machine {
     /// Starts a task's container.
     ///
     /// # Errors
-    /// If that is the fate of its image.
+    /// If the image is set to fail to start.
     pub fn start(&self, task: &str) -> Result<(), ExecutorError> {
         let image = lock(&self.0.containers).get(task).map(|found| found.image.clone()).unwrap_or_default();
         if self.fate(&image) == Fate::FailsToStart {
@@ -202,20 +202,20 @@ impl Machine {
         Ok(())
     }
 
-    /// How a task's container stands.
+    /// The status of a task's container.
     pub fn observe(&self, task: &str) -> ContainerObservation {
         let container = lock(&self.0.containers).get(task).cloned();
-        let known = container.clone().unwrap_or_default();
+        let state = container.clone().unwrap_or_default();
         ContainerObservation {
             exists: container.is_some(),
-            running: known.running,
-            started: known.started,
+            running: state.running,
+            started: state.started,
             has_health_check: true,
-            healthy: (self.fate(&known.image) != Fate::NeverReady).then_some(!known.sick),
+            healthy: (self.fate(&state.image) != Fate::NeverReady).then_some(!state.sick),
             container: ContainerStatus {
                 container_id: format!("c-{task}"),
-                pid: if known.running { 7 } else { 0 },
-                exit_code: known.exit_code,
+                pid: if state.running { 7 } else { 0 },
+                exit_code: state.exit_code,
                 ..ContainerStatus::default()
             },
             ..ContainerObservation::default()
@@ -251,14 +251,14 @@ impl Executor for Machine {
     }
 
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
-        Arc::new(MachineController { machine: self.clone(), task: task.clone() })
+        Arc::new(MachineController { host: self.clone(), task: task.clone() })
     }
 
     async fn usage(&self, tasks: Vec<Arc<Task>>) -> Vec<(Arc<Task>, Usage)> {
         let mut containers = lock(&self.0.containers);
         let used = tasks.into_iter().filter_map(|task| {
             let found = containers.get_mut(&task.id).filter(|found| found.running)?;
-            // Far more than passes between two looks.
+            // Far more CPU time than passes between two samples.
             found.busy_ns = found.busy_ns.map(|busy| busy + 1_000_000_000_000);
             let cpu_ns = found.busy_ns.unwrap_or_default();
             Some((task, Usage { cpu_ns, memory_bytes: 1 << 20, ..Usage::default() }))
@@ -287,7 +287,7 @@ impl Executor for Machine {
     }
 }
 
-/// What a simulated machine tells of itself.
+/// The node description of a simulated host.
 pub(super) fn description(hostname: &str) -> NodeDescription {
     NodeDescription {
         hostname: hostname.to_owned(),
@@ -302,81 +302,81 @@ pub(super) fn description(hostname: &str) -> NodeDescription {
 }
 
 struct MachineController {
-    machine: Machine,
+    host: Machine,
     task: Arc<Task>,
 }
 
 #[async_trait]
 impl Attended for MachineController {
     async fn signal(&self, number: i32) {
-        self.machine.with(&self.task.id, |found| found.signals.push(number.to_string()));
+        self.host.with(&self.task.id, |found| found.signals.push(number.to_string()));
     }
 }
 
 #[async_trait]
 impl Controller for MachineController {
     async fn prepare(&self, registry_auth: &str) -> Result<(), ExecutorError> {
-        self.machine.prepare(&self.task.id, &self.task.spec.container.image)?;
-        self.machine.with(&self.task.id, |found| registry_auth.clone_into(&mut found.registry_auth));
+        self.host.prepare(&self.task.id, &self.task.spec.container.image)?;
+        self.host.with(&self.task.id, |found| registry_auth.clone_into(&mut found.registry_auth));
         Ok(())
     }
 
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError> {
         let limit = task.spec.resources.limits.memory_bytes;
-        if self.machine.containers().get(&task.id).is_some_and(|found| found.memory_bytes != limit) {
-            self.machine.with(&task.id, |found| found.memory_bytes = limit);
+        if self.host.containers().get(&task.id).is_some_and(|found| found.memory_bytes != limit) {
+            self.host.with(&task.id, |found| found.memory_bytes = limit);
         }
         Ok(())
     }
 
-    async fn start(&self, blobs: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
-        let carried = self.machine.network().unwrap_or_default();
+    async fn start(&self, secrets: &[Arc<AssignedBlob>], lease: Option<Duration>) -> Result<(), ExecutorError> {
+        let data_plane = self.host.network().unwrap_or_default();
         for network in self.task.networks.iter().filter(|network| !network.address.is_empty()) {
-            if !carried.tables.networks.iter().any(|known| known.id == network.network_id) {
+            if !data_plane.tables.networks.iter().any(|assigned| assigned.id == network.network_id) {
                 return Err(ExecutorError::Fatal(format!("started before its network {}", network.network_id)));
             }
         }
-        self.machine.with(&self.task.id, |found| (found.blobs, found.lease) = (blobs.to_vec(), lease));
-        self.machine.start(&self.task.id)
+        self.host.with(&self.task.id, |found| (found.blobs, found.lease) = (secrets.to_vec(), lease));
+        self.host.start(&self.task.id)
     }
 
-    async fn lease(&self, left: Duration) -> Result<(), ExecutorError> {
-        self.machine.with(&self.task.id, |found| found.lease = Some(left));
+    async fn lease(&self, remaining: Duration) -> Result<(), ExecutorError> {
+        self.host.with(&self.task.id, |found| found.lease = Some(remaining));
         Ok(())
     }
 
-    async fn refresh(&self, blobs: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
+    async fn refresh(&self, secrets: &[Arc<AssignedBlob>]) -> Result<(), ExecutorError> {
         let references: Vec<_> = blob_references(&self.task.spec.container).map(|(_, reference)| reference).collect();
-        self.machine.with(&self.task.id, |found| {
-            let changed = blobs.iter().zip(&found.blobs).map(|(new, old)| new.data != old.data);
-            let changed = references.iter().zip(blobs).zip(changed).filter(|(_, changed)| *changed);
+        self.host.with(&self.task.id, |found| {
+            let changed = secrets.iter().zip(&found.blobs).map(|(new, old)| new.data != old.data);
+            let changed = references.iter().zip(secrets).zip(changed).filter(|(_, changed)| *changed);
             let signals = changed.filter_map(|((reference, new), _)| reference.reload_signal(new));
             found.signals.extend(signals.map(str::to_owned));
-            found.blobs = blobs.to_vec();
+            found.blobs = secrets.to_vec();
         });
         Ok(())
     }
 
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
-        Ok(self.machine.observe(&self.task.id))
+        Ok(self.host.observe(&self.task.id))
     }
 
     async fn changed(&self) {
-        let mut changes = self.machine.0.changes.subscribe();
+        let mut changes = self.host.0.changes.subscribe();
         changes.mark_unchanged();
-        // The machine lives as long as its controllers.
+        // Cannot fail: the controller keeps the host alive.
         let _ = changes.changed().await;
     }
 
     async fn shutdown(&self) -> Result<(), ExecutorError> {
-        // The machine lives as long as its controllers.
-        let _ = self.machine.0.stubborn.subscribe().wait_for(|stubborn| !stubborn).await;
-        self.machine.stop(&self.task.id);
+        // Cannot fail: the controller keeps the host alive.
+        let _ = self.host.0.stubborn.subscribe().wait_for(|stubborn| !stubborn).await;
+        self.host.stop(&self.task.id);
         Ok(())
     }
 
     async fn remove(&self) -> Result<(), ExecutorError> {
-        self.machine.remove(&self.task.id);
+        self.host.remove(&self.task.id);
         Ok(())
     }
 
@@ -384,11 +384,11 @@ impl Controller for MachineController {
         let TunnelEnd::Program(program) = end else {
             return Err(TunnelOpenError { message: "nobody listens there".into(), exit_code: 1 });
         };
-        // What is said there comes back.
+        // The tunnel echoes its input.
         let (reader, writer) = tokio::io::simplex(1 << 16);
         Ok(OpenedTunnel {
             stream: Box::new(tokio::io::join(reader, writer)),
-            program: Some(Arc::new(Self { machine: self.machine.clone(), task: self.task.clone() })),
+            program: Some(Arc::new(Self { host: self.host.clone(), task: self.task.clone() })),
             terminal: program.tty,
             takes_input: program.stdin,
             warnings: Vec::new(),
@@ -396,23 +396,23 @@ impl Controller for MachineController {
     }
 
     fn logs(&self, options: &LogOptions) -> BoxStream<'static, Result<LogLine, ExecutorError>> {
-        let (machine, follow, since) = (self.machine.clone(), options.follow, options.since_ns);
+        let (host, follow, since) = (self.host.clone(), options.follow, options.since_ns);
         let line = |(data, timestamp_ns)| LogLine { timestamp_ns, stream: LogStream::Stdout, data };
-        let reading = self.machine.0.readers.clone();
+        let reading = self.host.0.readers.clone();
         futures::stream::unfold((0_usize, reading), move |(next, reading)| {
-            let machine = machine.clone();
+            let host = host.clone();
             async move {
-                let mut changes = machine.0.changes.subscribe();
+                let mut changes = host.0.changes.subscribe();
                 loop {
                     changes.mark_unchanged();
-                    if let Some(text) = lock(&machine.0.lines).get(next) {
+                    if let Some(text) = lock(&host.0.lines).get(next) {
                         let time = i64::try_from(next).unwrap_or(i64::MAX).saturating_add(1);
                         return Some(((text.clone(), time), (next + 1, reading)));
                     }
                     if !follow {
                         return None;
                     }
-                    // The machine lives as long as this stream.
+                    // Cannot fail: this stream keeps the host alive.
                     let _ = changes.changed().await;
                 }
             }

@@ -14,17 +14,17 @@ use crate::store::create;
 /// The parts of a message that its reader does not know.
 fn unknown(message: &DynamicMessage) -> Vec<String> {
     let name = message.descriptor().name().to_owned();
-    let own = message.unknown_fields().map(|field| format!("{name}.{}", field.number()));
+    let direct = message.unknown_fields().map(|field| format!("{name}.{}", field.number()));
     let inner = message.fields().flat_map(|(_, value)| match value {
         Value::Message(inner) => unknown(inner),
         Value::List(all) => all.iter().filter_map(Value::as_message).flat_map(unknown).collect(),
         Value::Map(all) => all.values().filter_map(Value::as_message).flat_map(unknown).collect(),
         _ => Vec::new(),
     });
-    own.chain(inner).collect()
+    direct.chain(inner).collect()
 }
 
-/// What of the services and tasks a manager of the first release would have to leave out.
+/// The service and task fields that a manager of the first release would drop.
 fn unknown_to_the_first(world: &World) -> Vec<String> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/first/wire");
     let compiled = protox::compile(["node.proto"], [directory]).unwrap();
@@ -38,7 +38,7 @@ fn unknown_to_the_first(world: &World) -> Vec<String> {
 }
 
 #[test]
-fn a_swarm_works_while_one_of_its_managers_is_of_the_first_release() {
+fn swarm_works_with_manager_of_first_release() {
     let mut world = World::new(3, 0);
     world.store.enforce_schema_level();
     world.add_network("app", false);

@@ -25,7 +25,7 @@ fn service(world: &World) -> &Service {
 }
 
 #[test]
-fn a_service_keeps_its_address_where_its_old_tasks_serve() {
+fn service_keeps_vip_on_removed_network_while_old_tasks_serve() {
     let mut world = serving(1);
     let before = service(&world).virtual_ips().to_vec();
     change(&mut world, |spec| spec.task.networks.clear());
@@ -36,7 +36,7 @@ fn a_service_keeps_its_address_where_its_old_tasks_serve() {
 }
 
 #[test]
-fn a_second_update_leaves_old_tasks_their_own_port() {
+fn second_update_keeps_target_port_of_old_tasks() {
     let mut world = serving(0);
     change(&mut world, |spec| (spec.task.container.image, spec.endpoint.ports[0].target_port) = ("ill".into(), 90));
     change(&mut world, |spec| spec.task.force_update += 1);
@@ -45,7 +45,7 @@ fn a_second_update_leaves_old_tasks_their_own_port() {
 }
 
 #[test]
-fn a_paused_update_keeps_the_network_of_its_way_back() {
+fn paused_update_retains_network_needed_for_rollback() {
     let mut world = serving(0);
     change(&mut world, |spec| (spec.task.container.image, spec.task.networks) = ("bad".into(), Vec::new()));
     assert_eq!(service(&world).update_state(), UpdateState::Paused);
@@ -53,7 +53,7 @@ fn a_paused_update_keeps_the_network_of_its_way_back() {
 }
 
 #[test]
-fn a_port_stays_that_was_changed_beside_a_move_which_is_aborted() {
+fn aborting_network_update_keeps_later_published_port_change() {
     let mut world = serving(1);
     change(&mut world, |spec| spec.task.networks.clear());
     change(&mut world, |spec| spec.endpoint.ports[0].published_port = 9090);
@@ -63,7 +63,7 @@ fn a_port_stays_that_was_changed_beside_a_move_which_is_aborted() {
 }
 
 #[test]
-fn a_port_that_only_the_update_serves_goes_with_it() {
+fn aborting_update_reverts_port_served_only_by_new_tasks() {
     let mut world = serving(1);
     let before = service(&world).spec.endpoint.clone();
     change(&mut world, |spec| (spec.task.container.image, spec.endpoint.ports[0].target_port) = ("v2".into(), 90));
@@ -73,7 +73,7 @@ fn a_port_that_only_the_update_serves_goes_with_it() {
 }
 
 #[test]
-fn a_drain_takes_old_tasks_to_where_an_update_that_waits_wants_them() {
+fn drain_during_canary_places_old_tasks_by_new_constraints() {
     let mut world = serving(1);
     world.add_node("node3");
     change(&mut world, |spec| spec.task.placement.constraints = vec!["node.id==node3".into()]);

@@ -16,7 +16,7 @@ fn reasons(world: &World, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn tasks_are_prepared_and_wait_until_the_service_before_them_is_there() {
+fn tasks_wait_in_ready_state_for_service_dependency() {
     let mut world = World::new(2, 0);
     world.set_fate("db", Fate::NeverReady);
     world.add_service("db", replicated(2, "db")).unwrap();
@@ -31,7 +31,7 @@ fn tasks_are_prepared_and_wait_until_the_service_before_them_is_there() {
 }
 
 #[test]
-fn a_job_has_to_be_done_whole() {
+fn completed_dependency_requires_all_job_completions() {
     let mut world = World::new(2, 0);
     let mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 2 });
     world.add_service("load", ServiceSpec { mode, ..replicated(0, "work") }).unwrap();
@@ -47,7 +47,7 @@ fn a_job_has_to_be_done_whole() {
 }
 
 #[test]
-fn what_was_up_returns_alone_and_what_runs_is_not_updated_before_its_time() {
+fn missing_dependency_blocks_updates_but_not_restarts() {
     let mut world = World::new(2, 0);
     world.add_service("db", replicated(1, "db")).unwrap();
     world.add_service("web", after(replicated(2, "v1"), "db", DependencyCondition::Healthy)).unwrap();
@@ -72,7 +72,7 @@ fn what_was_up_returns_alone_and_what_runs_is_not_updated_before_its_time() {
 }
 
 #[test]
-fn a_task_that_fails_while_it_waits_is_followed_by_one_that_waits() {
+fn replacement_of_task_failed_while_waiting_also_waits_for_dependency() {
     let mut world = World::new(1, 0);
     world.set_fate("db", Fate::NeverReady);
     world.set_fate("x", Fate::IsRejected);
@@ -89,7 +89,7 @@ fn a_task_that_fails_while_it_waits_is_followed_by_one_that_waits() {
 }
 
 #[test]
-fn a_global_job_is_not_done_because_its_node_is_paused_or_there_is_none() {
+fn global_job_with_paused_or_no_nodes_does_not_count_as_completed() {
     let mut world = World::new(2, 0);
     for (name, node) in [("paused", "node0"), ("nowhere", "node9")] {
         let mut job = ServiceSpec { mode: Mode::GlobalJob, ..replicated(0, "work") };
@@ -137,9 +137,9 @@ fn services_that_are_scaled_up_from_zero_start_in_order() {
     assert_eq!(world.up("web").len(), 1);
 }
 
-/// So stacks have their migrations: a service whose task is not restarted.
+/// Stacks run migrations this way: as a service whose task is not restarted.
 #[test]
-fn what_has_run_once_and_ended_has_started() {
+fn exited_one_shot_service_satisfies_started_dependency() {
     for exit_code in [0, 1] {
         let mut world = World::new(1, 0);
         let mut once = replicated(1, "work");

@@ -32,7 +32,7 @@ fn only(reason: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn reservations_fill_the_nodes_and_no_more() {
+fn memory_reservations_limit_tasks_per_node() {
     let mut world = World::new(2, 0);
     world.add_service("s", reserving(replicated(5, "big"), 3 << 30)).unwrap();
     world.ticks(6);
@@ -47,7 +47,7 @@ fn reservations_fill_the_nodes_and_no_more() {
 }
 
 #[test]
-fn the_reasons_are_counted() {
+fn unschedulable_reason_counts_nodes_per_cause() {
     let mut world = World::new(3, 0);
     world.set_availability("node2", NodeAvailability::Drain).unwrap();
     let constraints = vec!["node.labels.zone == east".to_owned()];
@@ -63,7 +63,7 @@ fn the_reasons_are_counted() {
 }
 
 #[test]
-fn a_foreign_platform_is_refused() {
+fn task_is_not_scheduled_on_node_of_other_platform() {
     let mut world = World::new(1, 0);
     let arm = Platform { architecture: "arm64".into(), os: "linux".into() };
     world
@@ -83,7 +83,7 @@ fn a_foreign_platform_is_refused() {
 }
 
 #[test]
-fn a_device_that_is_asked_for_by_its_name_has_to_be_there() {
+fn task_is_scheduled_only_on_node_with_named_device() {
     let mut world = World::new(2, 0);
     let card = "x.com/gpu=0".to_owned();
     let mut spec = replicated(1, "x");
@@ -97,7 +97,7 @@ fn a_device_that_is_asked_for_by_its_name_has_to_be_there() {
 }
 
 #[test]
-fn no_node_gets_what_its_release_would_leave_out() {
+fn task_is_not_scheduled_on_node_too_old_for_its_spec() {
     let mut world = World::new(2, 0);
     let release = |world: &mut World, node: &str, level: u32| {
         world.change_node(node, |node| node.description.get_or_insert_default().level = level);
@@ -110,15 +110,15 @@ fn no_node_gets_what_its_release_would_leave_out() {
     world.add_service("plain", replicated(2, "x")).unwrap();
     world.ticks(5);
     assert_eq!(world.up("plain").len(), 2);
-    let words = "no suitable node (outdated release of skep on 2 nodes (without ContainerSpec.post_start))";
-    assert_eq!(reasons(&world), only(words));
+    let expected = "no suitable node (outdated release of skep on 2 nodes (without ContainerSpec.post_start))";
+    assert_eq!(reasons(&world), only(expected));
     release(&mut world, "node1", LEVEL);
     world.ticks(5);
     assert_eq!(world.up("s").iter().map(|task| task.node_id.to_string()).collect::<Vec<_>>(), ["node1", "node1"]);
 }
 
 #[test]
-fn a_host_port_is_used_once_on_a_node() {
+fn host_mode_port_allows_single_task_per_node() {
     let mut world = World::new(2, 0);
     let mut spec = published(replicated(3, "x"), 8090);
     spec.endpoint.ports[0].publish_mode = PublishMode::Host;
@@ -129,7 +129,7 @@ fn a_host_port_is_used_once_on_a_node() {
 }
 
 #[test]
-fn max_replicas_per_node_holds() {
+fn max_replicas_per_node_is_enforced() {
     let mut world = World::new(2, 0);
     world
         .add_service("s", placed(replicated(5, "x"), Placement { max_replicas_per_node: 2, ..Placement::default() }))
@@ -140,7 +140,7 @@ fn max_replicas_per_node_holds() {
 }
 
 #[test]
-fn tasks_spread_over_the_values_of_a_label() {
+fn tasks_spread_evenly_over_node_label_values() {
     let mut world = World::new(4, 0);
     for (node, zone) in [("node0", "east"), ("node1", "east"), ("node2", "east"), ("node3", "west")] {
         world.change_node(node, |node| {
@@ -154,13 +154,13 @@ fn tasks_spread_over_the_values_of_a_label() {
 }
 
 #[test]
-fn a_node_onlytasks_keep_failing_is_avoided() {
+fn scheduler_avoids_node_where_tasks_keep_failing() {
     let mut world = World::new(2, 0);
     world.add_service("s", replicated(2, "x")).unwrap();
     world.ticks(5);
     for _ in 0..6 {
-        let here: Vec<Task> = world.up("s").into_iter().filter(|t| t.node_id == "node0").cloned().collect();
-        for task in here {
+        let on_node0: Vec<Task> = world.up("s").into_iter().filter(|t| t.node_id == "node0").cloned().collect();
+        for task in on_node0 {
             world.machines["node0"].with(&task.id, |container| (container.running, container.exit_code) = (false, 1));
         }
         world.ticks(12);
@@ -169,7 +169,7 @@ fn a_node_onlytasks_keep_failing_is_avoided() {
 }
 
 #[test]
-fn a_single_container_gets_the_address_it_asked_for_or_the_reason() {
+fn standalone_container_gets_requested_address_or_allocation_error() {
     use crate::model::Attachment;
     let mut world = World::new(1, 0);
     world.add_network("app", false);
@@ -212,7 +212,7 @@ fn ten_thousand_tasks_are_placed_evenly() {
 }
 
 #[test]
-fn the_details_of_a_reason_are_told_anew_at_most_every_half_minute() {
+fn unschedulable_reason_details_refresh_at_most_every_30_seconds() {
     let mut world = World::new(1, 0);
     world.add_service("big", reserving(replicated(1, "x"), 16 << 30)).unwrap();
     world.ticks(2);
@@ -232,16 +232,16 @@ fn on(world: &World, service: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn services_are_kept_apart_from_either_side() {
+fn service_anti_affinity_constraint_is_symmetric() {
     let mut world = World::new(3, 0);
-    let apart = Placement { constraints: vec!["service!=d*".into()], ..Placement::default() };
-    world.add_service("web", placed(replicated(2, "x"), apart)).unwrap();
+    let anti_affinity = Placement { constraints: vec!["service!=d*".into()], ..Placement::default() };
+    world.add_service("web", placed(replicated(2, "x"), anti_affinity)).unwrap();
     world.ticks(5);
     world.add_service("db", replicated(3, "x")).unwrap();
     world.ticks(5);
     assert!(on(&world, "web").keys().all(|node| !on(&world, "db").contains_key(node)));
-    let beside = Placement { constraints: vec!["service==db".into()], ..Placement::default() };
-    world.add_service("proxy", placed(replicated(4, "x"), beside)).unwrap();
+    let affinity = Placement { constraints: vec!["service==db".into()], ..Placement::default() };
+    world.add_service("proxy", placed(replicated(4, "x"), affinity)).unwrap();
     world.ticks(5);
     assert!(on(&world, "proxy").keys().eq(on(&world, "db").keys()));
     for node in on(&world, "web").into_keys() {
@@ -253,7 +253,7 @@ fn services_are_kept_apart_from_either_side() {
 }
 
 #[test]
-fn an_affinity_is_worth_so_many_tasks() {
+fn affinity_weight_offsets_task_count_in_placement() {
     let mut world = World::new(2, 0);
     world.add_service("db", replicated(1, "x")).unwrap();
     world.ticks(3);
@@ -270,7 +270,7 @@ fn an_affinity_is_worth_so_many_tasks() {
 }
 
 #[test]
-fn packed_tasks_fill_one_node_after_the_other() {
+fn binpack_strategy_fills_nodes_in_sequence() {
     let mut world = World::new(3, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.set_placement_strategy(PlacementStrategy::Binpack);
@@ -283,7 +283,7 @@ fn packed_tasks_fill_one_node_after_the_other() {
 }
 
 #[test]
-fn generic_resources_are_given_to_one_task_at_a_time() {
+fn named_generic_resource_is_assigned_to_single_task() {
     let mut world = World::new(2, 0);
     world.change_node("node1", |node| {
         let resources = node.description.get_or_insert_default().resources.get_or_insert_default();
@@ -293,9 +293,9 @@ fn generic_resources_are_given_to_one_task_at_a_time() {
     spec.task.resources.reservations.generic.insert("GPU".into(), 1);
     world.add_service("s", spec).unwrap();
     world.ticks(5);
-    let given = |t: &Task| t.assigned_resources.clone().unwrap().named["GPU"].names.concat();
+    let assigned = |t: &Task| t.assigned_resources.clone().unwrap().named["GPU"].names.concat();
     assert_eq!(
-        world.up("s").into_iter().map(given).collect::<BTreeSet<_>>(),
+        world.up("s").into_iter().map(assigned).collect::<BTreeSet<_>>(),
         BTreeSet::from(["a".to_owned(), "b".to_owned()])
     );
     assert_eq!(
@@ -310,7 +310,7 @@ fn generic_resources_are_given_to_one_task_at_a_time() {
 }
 
 #[test]
-fn as_many_branches_as_nodes_are_no_burden() {
+fn spread_by_node_id_scales_to_1000_nodes() {
     let mut world = World::new(1000, 0);
     let spread = vec!["node.id".to_owned()];
     world.add_service("s", placed(replicated(10_000, "x"), Placement { spread, ..Placement::default() })).unwrap();
@@ -320,13 +320,13 @@ fn as_many_branches_as_nodes_are_no_burden() {
     assert!(by_node.len() == 1000 && by_node.values().all(|count| *count == 10));
 }
 
-/// Where the tasks of a service ran before and run now.
+/// How many tasks of `before` no longer run on the same node.
 fn moved(world: &World, before: &BTreeMap<String, String>) -> usize {
     before.iter().filter(|(task, node)| world.running().get(*task) != Some(*node)).count()
 }
 
 #[test]
-fn as_few_tasks_move_as_have_to_and_none_is_missed_meanwhile() {
+fn rebalance_moves_fewest_tasks_without_losing_replicas() {
     let mut world = World::new(2, 0);
     world.add_service("s", replicated(9, "x")).unwrap();
     world.add_service("other", replicated(2, "x")).unwrap();
@@ -336,10 +336,10 @@ fn as_few_tasks_move_as_have_to_and_none_is_missed_meanwhile() {
     assert_eq!(on(&world, "s").len(), 2, "nobody asked");
     let before = world.running();
     world.rebalance("s", 2).unwrap();
-    let mut least = 9;
+    let mut min_running = 9;
     for _ in 0..20 {
         world.tick();
-        least = least.min(world.up("s").len());
+        min_running = min_running.min(world.up("s").len());
         let moving = world
             .view
             .tasks_of_service("s")
@@ -347,18 +347,18 @@ fn as_few_tasks_move_as_have_to_and_none_is_missed_meanwhile() {
             .count();
         assert!(moving <= 2, "{moving} at once");
     }
-    assert_eq!(least, 9);
+    assert_eq!(min_running, 9);
     assert!(on(&world, "s").into_values().eq([3, 3, 3]), "{:?}", on(&world, "s"));
     assert_eq!(moved(&world, &before), 3);
-    let said = world.view.services()["s"].rebalance.unwrap();
-    assert!(said.moved == 3 && said.completed_at_ns > said.requested_at_ns);
+    let status = world.view.services()["s"].rebalance.unwrap();
+    assert!(status.moved == 3 && status.completed_at_ns > status.requested_at_ns);
     let transactions = world.transactions();
     world.ticks(5);
     assert_eq!(world.transactions(), transactions, "it is over");
 }
 
 #[test]
-fn tasks_move_to_a_branch_that_has_fewer() {
+fn rebalance_moves_tasks_to_underfilled_spread_group() {
     let mut world = World::new(3, 0);
     for (node, zone) in [("node0", "east"), ("node1", "east"), ("node2", "west")] {
         world.change_node(node, |node| {
@@ -376,13 +376,13 @@ fn tasks_move_to_a_branch_that_has_fewer() {
 }
 
 #[test]
-fn a_task_moves_after_the_service_beside_which_it_has_to_be() {
+fn rebalance_moves_task_to_follow_its_affinity_service() {
     let mut world = World::new(2, 0);
-    let only = |rule: &str| Placement { constraints: vec![rule.to_owned()], ..Placement::default() };
-    world.add_service("db", placed(replicated(1, "x"), only("node.id==node0"))).unwrap();
-    world.add_service("s", placed(replicated(1, "x"), only("service==db"))).unwrap();
+    let constrained = |rule: &str| Placement { constraints: vec![rule.to_owned()], ..Placement::default() };
+    world.add_service("db", placed(replicated(1, "x"), constrained("node.id==node0"))).unwrap();
+    world.add_service("s", placed(replicated(1, "x"), constrained("service==db"))).unwrap();
     world.ticks(8);
-    world.update_service("db", |spec| spec.task.placement = only("node.id==node1")).unwrap();
+    world.update_service("db", |spec| spec.task.placement = constrained("node.id==node1")).unwrap();
     world.ticks(20);
     world.rebalance("s", 1).unwrap();
     world.ticks(10);
@@ -390,14 +390,14 @@ fn a_task_moves_after_the_service_beside_which_it_has_to_be() {
 }
 
 #[test]
-fn a_move_that_fails_leaves_the_task_onlyit_is() {
+fn failed_rebalance_move_leaves_task_on_its_node() {
     let mut world = World::new(1, 0);
     world.add_service("s", reserving(replicated(2, "x"), 1 << 30)).unwrap();
     world.ticks(5);
     let before = world.running();
     world.add_node("node1");
     world.rebalance("s", 1).unwrap();
-    // It is decided that one moves; then the other node has no room.
+    // A move is decided, and then the target node runs out of capacity.
     world.brains();
     assert_eq!(world.view.tasks_of_service("s").filter(|task| task.is_moving_to_other_node()).count(), 1);
     world.change_node("node1", |node| {
@@ -405,13 +405,13 @@ fn a_move_that_fails_leaves_the_task_onlyit_is() {
     });
     world.ticks(10);
     assert_eq!((moved(&world, &before), on(&world, "s")["node0"]), (0, 2));
-    let said = world.view.services()["s"].rebalance.unwrap();
-    assert!(said.completed_at_ns > said.requested_at_ns, "nobody waits for ever");
-    assert_eq!(said.moved, 0);
+    let status = world.view.services()["s"].rebalance.unwrap();
+    assert!(status.completed_at_ns > status.requested_at_ns, "nobody waits for ever");
+    assert_eq!(status.moved, 0);
 }
 
 #[test]
-fn a_move_that_gets_no_further_ends_at_the_progress_deadline() {
+fn stalled_rebalance_move_ends_at_progress_deadline() {
     let mut world = World::new(1, 0);
     let update = Some(crate::model::UpdateConfig { progress_deadline_ns: 10 * SECOND, ..Default::default() });
     world.add_service("s", ServiceSpec { update, ..replicated(2, "x") }).unwrap();
@@ -420,13 +420,13 @@ fn a_move_that_gets_no_further_ends_at_the_progress_deadline() {
     world.add_node("node1");
     world.rebalance("s", 1).unwrap();
     world.ticks(60);
-    let said = world.view.services()["s"].rebalance.unwrap();
-    assert!(said.completed_at_ns > said.requested_at_ns && said.moved == 0, "{said:?}");
+    let status = world.view.services()["s"].rebalance.unwrap();
+    assert!(status.completed_at_ns > status.requested_at_ns && status.moved == 0, "{status:?}");
     assert_eq!(world.up("s").len(), 2);
 }
 
 #[test]
-fn a_service_that_wants_it_is_kept_even() {
+fn automatic_rebalance_evens_tasks_with_configured_parallelism() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(4, "x");
     spec.rebalance = true;
@@ -435,7 +435,7 @@ fn a_service_that_wants_it_is_kept_even() {
     world.add_service("faster", spec).unwrap();
     world.ticks(5);
     world.add_node("node1");
-    let mut most = [0, 0];
+    let mut max_moving = [0, 0];
     for _ in 0..310 {
         world.tick();
         let moving = |name: &str| {
@@ -445,16 +445,16 @@ fn a_service_that_wants_it_is_kept_even() {
                 .filter(|task| task.is_moving_to_other_node() && task.is_running_as_desired())
                 .count()
         };
-        most = [most[0].max(moving("s")), most[1].max(moving("faster"))];
+        max_moving = [max_moving[0].max(moving("s")), max_moving[1].max(moving("faster"))];
     }
     assert!(on(&world, "s").into_values().eq([2, 2]) && on(&world, "faster").into_values().eq([2, 2]));
-    assert_eq!(most, [1, 2], "moved at the same time");
+    assert_eq!(max_moving, [1, 2], "moved at the same time");
     world.add_service("everywhere", ServiceSpec { mode: Mode::Global, ..replicated(1, "x") }).unwrap();
     assert!(world.rebalance("everywhere", 1).unwrap_err().message().contains("only tasks of replicated services"));
 }
 
 #[test]
-fn packed_tasks_come_together_again() {
+fn rebalance_consolidates_tasks_under_binpack() {
     let mut world = World::new(3, 0);
     world.add_service("s", reserving(replicated(3, "x"), 2 << 30)).unwrap();
     world.ticks(5);
@@ -472,7 +472,7 @@ fn is_rebalanced(world: &World, service: &str) -> Option<u64> {
 }
 
 #[test]
-fn no_more_tasks_move_once_one_has_died_where_it_went() {
+fn rebalance_stops_after_moved_task_dies() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(6, "x");
     spec.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
@@ -495,11 +495,11 @@ fn no_more_tasks_move_once_one_has_died_where_it_went() {
 }
 
 #[test]
-fn no_task_moves_away_from_those_that_have_to_be_beside_it() {
+fn rebalance_does_not_move_task_away_from_colocated_dependents() {
     let mut world = World::new(2, 0);
     world.add_service("db", replicated(1, "x")).unwrap();
-    let beside = Placement { constraints: vec!["service==db".to_owned()], ..Placement::default() };
-    world.add_service("s", placed(replicated(1, "x"), beside)).unwrap();
+    let affinity = Placement { constraints: vec!["service==db".to_owned()], ..Placement::default() };
+    world.add_service("s", placed(replicated(1, "x"), affinity)).unwrap();
     world.ticks(8);
     world.rebalance("db", 1).unwrap();
     world.ticks(20);
@@ -507,7 +507,7 @@ fn no_task_moves_away_from_those_that_have_to_be_beside_it() {
 }
 
 #[test]
-fn who_has_asked_for_moves_waits_for_no_canary() {
+fn rebalance_request_completes_without_waiting_for_canary() {
     let mut world = World::new(1, 0);
     let update = Some(crate::model::UpdateConfig { canary: 1, ..Default::default() });
     world.add_service("s", ServiceSpec { update, ..replicated(3, "x") }).unwrap();
@@ -520,12 +520,13 @@ fn who_has_asked_for_moves_waits_for_no_canary() {
 }
 
 #[test]
-fn a_task_that_is_to_move_keeps_others_away_until_it_has() {
+fn moving_task_enforces_anti_affinity_until_moved() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "x")).unwrap();
     world.ticks(5);
-    let apart = Placement { constraints: vec!["service!=s".into(), "node.id==node0".into()], ..Placement::default() };
-    world.add_service("other", placed(replicated(1, "y"), apart)).unwrap();
+    let anti_affinity =
+        Placement { constraints: vec!["service!=s".into(), "node.id==node0".into()], ..Placement::default() };
+    world.add_service("other", placed(replicated(1, "y"), anti_affinity)).unwrap();
     world.add_node("node1");
     world.set_fate("x", Fate::NeverReady);
     let leaving = Task { preferred_node: "node1".into(), ..world.up("s")[0].clone() };
@@ -535,7 +536,7 @@ fn a_task_that_is_to_move_keeps_others_away_until_it_has() {
 }
 
 #[test]
-fn scaling_down_leaves_tasks_in_every_branch() {
+fn scale_down_keeps_tasks_in_every_spread_group() {
     let mut world = World::new(3, 0);
     for (node, zone) in [("node0", "east"), ("node1", "east"), ("node2", "west")] {
         world.change_node(node, |node| drop(node.spec.annotations.labels.insert("zone".into(), zone.into())));
@@ -553,7 +554,7 @@ fn scaling_down_leaves_tasks_in_every_branch() {
 }
 
 #[test]
-fn scaling_down_frees_nodes_where_tasks_are_packed() {
+fn scale_down_frees_nodes_under_binpack() {
     let mut world = World::new(3, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.set_placement_strategy(PlacementStrategy::Binpack);
@@ -566,12 +567,14 @@ fn scaling_down_frees_nodes_where_tasks_are_packed() {
 }
 
 #[test]
-fn who_waits_takes_no_place_from_a_task_that_is_replaced() {
+fn pending_task_does_not_take_node_of_task_being_updated() {
     let mut world = World::new(2, 0);
     world.add_service("db", replicated(1, "x")).unwrap();
     world.ticks(5);
-    let apart = Placement { constraints: vec!["service!=db".into()], ..Placement::default() };
-    world.add_service("agent", ServiceSpec { mode: Mode::Global, ..placed(replicated(1, "x"), apart) }).unwrap();
+    let anti_affinity = Placement { constraints: vec!["service!=db".into()], ..Placement::default() };
+    world
+        .add_service("agent", ServiceSpec { mode: Mode::Global, ..placed(replicated(1, "x"), anti_affinity) })
+        .unwrap();
     world.ticks(5);
     world.update_service("db", image("y")).unwrap();
     world.ticks(30);
@@ -579,11 +582,11 @@ fn who_waits_takes_no_place_from_a_task_that_is_replaced() {
 }
 
 #[test]
-fn an_update_leaves_no_follower_alone() {
+fn update_keeps_task_on_node_of_colocated_dependents() {
     let mut world = World::new(2, 0);
     world.add_service("db", replicated(1, "x")).unwrap();
-    let beside = Placement { constraints: vec!["service==db".into()], ..Placement::default() };
-    world.add_service("s", placed(replicated(1, "x"), beside)).unwrap();
+    let affinity = Placement { constraints: vec!["service==db".into()], ..Placement::default() };
+    world.add_service("s", placed(replicated(1, "x"), affinity)).unwrap();
     world.ticks(8);
     world.update_service("db", image("y")).unwrap();
     world.ticks(20);
@@ -591,9 +594,9 @@ fn an_update_leaves_no_follower_alone() {
 }
 
 #[test]
-fn who_waits_takes_no_room_from_a_task_that_has_crashed() {
-    let apart = Placement { constraints: vec!["service!=db".into()], ..Placement::default() };
-    for greedy in [reserving(replicated(1, "x"), 5 << 30), placed(replicated(1, "x"), apart)] {
+fn pending_task_does_not_take_capacity_of_crashed_task() {
+    let anti_affinity = Placement { constraints: vec!["service!=db".into()], ..Placement::default() };
+    for greedy in [reserving(replicated(1, "x"), 5 << 30), placed(replicated(1, "x"), anti_affinity)] {
         let mut world = World::new(1, 0);
         for (name, spec) in [("db", reserving(replicated(1, "x"), 5 << 30)), ("greedy", greedy)] {
             world.add_service(name, spec).unwrap();
@@ -601,11 +604,11 @@ fn who_waits_takes_no_room_from_a_task_that_has_crashed() {
         }
         let failed = world.up("db")[0].with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
         world.commit(vec![update(failed)]);
-        // The scheduler may well be quicker than the orchestrator, and than the allocator.
-        let brains: [&mut dyn Reconciler; 3] =
+        // The scheduler may run before the orchestrator and the allocator.
+        let reconcilers: [&mut dyn Reconciler; 3] =
             [&mut Scheduler::default(), &mut Orchestrator::default(), &mut Scheduler::default()];
-        for brain in brains {
-            let decision = brain.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
+        for reconciler in reconcilers {
+            let decision = reconciler.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
             decision.changes.into_iter().for_each(|unit| world.commit(unit));
         }
         world.ticks(20);
@@ -617,7 +620,7 @@ fn who_waits_takes_no_room_from_a_task_that_has_crashed() {
 }
 
 #[test]
-fn an_update_leaves_tasks_in_every_branch() {
+fn update_keeps_tasks_in_every_spread_group() {
     let mut world = World::new(3, 0);
     for (node, zone) in [("node0", "east"), ("node1", "east"), ("node2", "west")] {
         world.change_node(node, |node| drop(node.spec.annotations.labels.insert("zone".into(), zone.into())));

@@ -67,17 +67,17 @@ fn a_new_limit_per_node_replaces_only_the_tasks_above_it() {
     world.ticks(8);
     world.add_node("node2");
     world.add_node("node3");
-    for (limit, kept) in [(2, 4), (3, 4), (0, 4), (1, 2)] {
+    for (limit, unchanged) in [(2, 4), (3, 4), (0, 4), (1, 2)] {
         let before = world.running();
         world.update_service("s", |spec| spec.task.placement.max_replicas_per_node = limit).unwrap();
         world.ticks(40);
         let same = world.running().keys().filter(|task| before.contains_key(*task)).count();
-        assert_eq!((same, world.up("s").len()), (kept, 4), "limit {limit}");
+        assert_eq!((same, world.up("s").len()), (unchanged, 4), "limit {limit}");
     }
 }
 
 #[test]
-fn an_update_in_place_is_reported_as_completed() {
+fn in_place_update_is_reported_as_completed() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "v1")).unwrap();
     world.ticks(8);

@@ -14,7 +14,7 @@ fn global() -> ServiceSpec {
 }
 
 #[test]
-fn a_published_service_on_a_network_gets_all_that_it_needs() {
+fn published_service_gets_subnets_vnis_port_and_vips() {
     let mut world = World::new(3, 0);
     world.add_network("app", false);
     world.add_service("s", published(on_network(replicated(3, "nginx"), "app"), 0)).unwrap();
@@ -37,7 +37,7 @@ fn a_published_service_on_a_network_gets_all_that_it_needs() {
 }
 
 #[test]
-fn new_tasks_have_the_swarms_log_driver_where_their_service_names_none() {
+fn new_tasks_use_swarm_log_driver_unless_service_overrides() {
     let mut world = World::new(1, 0);
     let driver = |name: &str| Some(LogDriver { name: name.into(), ..LogDriver::default() });
     world.add_service("old", replicated(1, "x")).unwrap();
@@ -45,9 +45,9 @@ fn new_tasks_have_the_swarms_log_driver_where_their_service_names_none() {
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.log_driver = driver("local");
     world.commit(vec![update(cluster)]);
-    let mut own = replicated(1, "x");
-    own.task.log_driver = driver("none");
-    world.add_service("own", own).unwrap();
+    let mut with_driver = replicated(1, "x");
+    with_driver.task.log_driver = driver("none");
+    world.add_service("own", with_driver).unwrap();
     world.add_service("new", replicated(1, "x")).unwrap();
     world.ticks(5);
     for (service, expected) in [("old", None), ("own", driver("none")), ("new", driver("local"))] {
@@ -56,7 +56,7 @@ fn new_tasks_have_the_swarms_log_driver_where_their_service_names_none() {
 }
 
 #[test]
-fn scaling_down_to_nothing_frees_everything() {
+fn scaling_to_zero_removes_all_tasks() {
     let mut world = World::new(2, 0);
     world.add_network("app", false);
     world.add_service("s", on_network(replicated(5, "nginx"), "app")).unwrap();
@@ -73,7 +73,7 @@ fn scaling_down_to_nothing_frees_everything() {
 }
 
 #[test]
-fn a_removed_service_goes_after_its_tasks_and_its_network_after_it() {
+fn removed_service_is_deleted_after_tasks_and_before_its_network() {
     let mut world = World::new(2, 0);
     world.add_network("app", false);
     world.add_service("s", published(on_network(replicated(2, "nginx"), "app"), 8080)).unwrap();
@@ -82,7 +82,7 @@ fn a_removed_service_goes_after_its_tasks_and_its_network_after_it() {
     network.pending_delete = true;
     world.commit(vec![update(network)]);
     world.remove_service("s").unwrap();
-    // Its port is free at once.
+    // The removed service's port is free immediately.
     world.add_service("s2", published(replicated(1, "nginx"), 8080)).unwrap();
     world.ticks(6);
     assert!(!world.view.services().contains_key("s"));
@@ -92,13 +92,13 @@ fn a_removed_service_goes_after_its_tasks_and_its_network_after_it() {
 }
 
 #[test]
-fn a_taken_port_is_told_and_given_when_it_is_free() {
+fn published_port_conflict_is_reported_until_port_is_freed() {
     let mut world = World::new(1, 0);
     world.add_service("a", published(replicated(1, "nginx"), 8080)).unwrap();
     world.ticks(4);
-    let taken = world.add_service("b", published(replicated(1, "nginx"), 8080)).unwrap_err();
-    assert!(taken.message().starts_with("port '8080' is already in use by service 'a' (a): publish another"));
-    // A leader that had not seen the first yet has let it in.
+    let conflict = world.add_service("b", published(replicated(1, "nginx"), 8080)).unwrap_err();
+    assert!(conflict.message().starts_with("port '8080' is already in use by service 'a' (a): publish another"));
+    // Simulate a leader that accepted the second service before it had seen the first.
     let spec = published(replicated(1, "nginx"), 8080);
     world.commit(vec![create(Service { id: "b".into(), spec, spec_version: 1, ..Service::default() })]);
     world.ticks(4);
@@ -113,7 +113,7 @@ fn a_taken_port_is_told_and_given_when_it_is_free() {
 }
 
 #[test]
-fn a_node_that_never_came_takes_no_address() {
+fn never_connected_node_gets_no_address() {
     let mut world = World::new(1, 0);
     world.commit(vec![create(Node { id: "ghost".into(), ..Node::default() })]);
     world.ticks(2);
@@ -122,7 +122,7 @@ fn a_node_that_never_came_takes_no_address() {
 }
 
 #[test]
-fn a_network_that_overlaps_is_refused_with_the_reason() {
+fn overlapping_network_gets_allocation_error() {
     let mut world = World::new(1, 0);
     world.ticks(1);
     world.add_network("mine", false);
@@ -137,7 +137,7 @@ fn a_network_that_overlaps_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_subnet_runs_out_visibly_and_freed_addresses_are_used_again() {
+fn subnet_exhaustion_is_reported_and_freed_addresses_are_reused() {
     let mut world = World::new(1, 0);
     world.add_network("tiny", false);
     let mut network = Network::clone(&world.view.networks()["tiny"]);
@@ -160,7 +160,7 @@ fn a_subnet_runs_out_visibly_and_freed_addresses_are_used_again() {
 }
 
 #[test]
-fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
+fn failed_task_is_replaced_in_its_slot_after_restart_delay() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_service("s", replicated(1, "bad")).unwrap();
@@ -176,20 +176,20 @@ fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
 }
 
 #[test]
-fn a_rejected_task_is_replaced_no_faster() {
+fn rejected_task_replacement_respects_restart_delay() {
     let mut world = World::new(1, 0);
     world.set_fate("unknown", Fate::IsRejected);
     world.add_service("s", replicated(1, "unknown")).unwrap();
     world.ticks(60);
-    let mut made: Vec<_> = world.view.tasks_of_service("s").map(|task| task.meta.created_at_ns).collect();
-    assert!(made.len() > 3, "{made:?}");
-    made.sort_unstable();
-    // The second is made at once, and waits.
-    assert!(made[1..].windows(2).all(|pair| pair[1] - pair[0] >= 5 * SECOND), "{made:?}");
+    let mut created_at: Vec<_> = world.view.tasks_of_service("s").map(|task| task.meta.created_at_ns).collect();
+    assert!(created_at.len() > 3, "{created_at:?}");
+    created_at.sort_unstable();
+    // The second task is created immediately, and then waits.
+    assert!(created_at[1..].windows(2).all(|pair| pair[1] - pair[0] >= 5 * SECOND), "{created_at:?}");
 }
 
 #[test]
-fn with_a_history_of_nought_only_the_present_task_is_kept() {
+fn task_history_limit_zero_keeps_only_current_task() {
     let mut world = World::new(1, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
@@ -208,7 +208,7 @@ fn with_restart(condition: RestartCondition, max_attempts: u64, image: &str) -> 
 }
 
 #[test]
-fn the_restart_policy_is_obeyed() {
+fn restart_policy_condition_and_max_attempts_are_enforced() {
     for (condition, attempts, image, expected) in [
         (RestartCondition::None, 0, "bad", 1),
         (RestartCondition::OnFailure, 0, "job", 1),
@@ -227,7 +227,7 @@ fn the_restart_policy_is_obeyed() {
 }
 
 #[test]
-fn a_global_service_follows_the_nodes() {
+fn global_service_tasks_follow_node_changes() {
     let mut world = World::new(2, 0);
     world.add_service("g", global()).unwrap();
     world.ticks(5);
@@ -249,7 +249,7 @@ fn a_global_service_follows_the_nodes() {
 }
 
 #[test]
-fn a_global_service_keeps_to_its_constraints() {
+fn global_service_respects_placement_constraints() {
     let mut world = World::new(2, 0);
     let label = |value: &'static str| {
         move |node: &mut Node| {

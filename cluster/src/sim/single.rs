@@ -23,17 +23,17 @@ use crate::transport::ConnectionKind;
 fn single(replicas: u64) -> ServiceSpec {
     let mut spec = replicated(replicas, "v0");
     spec.task.single = true;
-    // It has no say here.
+    // `--single` overrides start-first.
     spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, parallelism: 1, ..UpdateConfig::default() });
     spec
 }
 
-/// Slots by task, of all tasks that there ever were.
+/// The slot of every task that has ever existed, by task ID.
 #[derive(Default)]
 struct Slots(BTreeMap<String, u64>);
 
 impl Slots {
-    /// A round, after which no two containers of a slot may run anywhere.
+    /// Runs one tick, and asserts that no slot has two running containers.
     fn tick(&mut self, world: &mut World) {
         world.tick();
         self.0.extend(world.view.tasks().values().map(|task| (task.id.to_string(), task.slot)));
@@ -47,7 +47,7 @@ impl Slots {
 }
 
 #[test]
-fn another_one_is_started_once_the_lost_node_has_surely_stopped_its_own() {
+fn single_task_is_replaced_only_after_lost_node_lease_expires() {
     let mut world = World::new(2, 0);
     world.add_service("s", single(1)).unwrap();
     let mut slots = Slots::default();
@@ -57,7 +57,7 @@ fn another_one_is_started_once_the_lost_node_has_surely_stopped_its_own() {
     (0..10).for_each(|_| slots.tick(&mut world));
     let waiting = world.view.tasks_of_service("s").find(|task| task.is_desired_to_run()).unwrap();
     assert_eq!(waiting.waits_out, format!("waits until node {home} has surely stopped the task before it"));
-    // The next leader cannot know how long it has been.
+    // A new leader cannot know how long the node has been unreachable.
     world.change_leader(600 * SECOND);
     (0..30).for_each(|_| slots.tick(&mut world));
     assert!(world.running().is_empty());
@@ -67,7 +67,7 @@ fn another_one_is_started_once_the_lost_node_has_surely_stopped_its_own() {
 }
 
 #[test]
-fn a_service_that_is_made_anew_waits_for_the_task_of_the_one_before() {
+fn recreated_single_service_waits_for_the_removed_services_task() {
     for removes_node in [false, true] {
         let mut world = World::new(2, 0);
         world.add_service("s", single(1)).unwrap();
@@ -77,8 +77,8 @@ fn a_service_that_is_made_anew_waits_for_the_task_of_the_one_before() {
         world.remove_service("s").unwrap();
         let mut spec = single(1);
         spec.annotations.name = "s".into();
-        let again = crate::model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
-        world.commit(vec![crate::store::create(again)]);
+        let recreated = crate::model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
+        world.commit(vec![crate::store::create(recreated)]);
         if removes_node {
             world.commit(vec![remove(ObjectKind::Node, node.as_str())]);
         }
@@ -90,7 +90,7 @@ fn a_service_that_is_made_anew_waits_for_the_task_of_the_one_before() {
 }
 
 #[test]
-fn a_node_that_has_not_heard_of_it_is_waited_for() {
+fn enabling_single_waits_for_a_partitioned_node_unaware_of_it() {
     let mut world = World::new(2, 0);
     let mut spec = single(1);
     spec.task.single = false;
@@ -111,7 +111,7 @@ fn a_node_that_has_not_heard_of_it_is_waited_for() {
 }
 
 #[test]
-fn a_node_that_is_lost_while_it_is_told_is_waited_for() {
+fn enabling_single_waits_for_a_node_lost_before_acknowledging() {
     let mut world = World::new(2, 0);
     let mut spec = single(1);
     spec.task.single = false;
@@ -119,7 +119,7 @@ fn a_node_that_is_lost_while_it_is_told_is_waited_for() {
     let mut slots = Slots::default();
     (0..8).for_each(|_| slots.tick(&mut world));
     let home = world.up("s")[0].node_id.to_string();
-    // It does not answer any more, and the leader has yet to notice.
+    // The node is unreachable, but the leader has not noticed yet.
     world.cut_off.insert(home.clone());
     world.update_service("s", |spec| spec.task.single = true).unwrap();
     (0..3).for_each(|_| slots.tick(&mut world));
@@ -128,8 +128,8 @@ fn a_node_that_is_lost_while_it_is_told_is_waited_for() {
     assert_eq!(world.running().into_values().collect::<Vec<_>>(), std::slice::from_ref(&home));
     world.heal(&home);
     (0..20).for_each(|_| slots.tick(&mut world));
-    let told = world.up("s");
-    assert!(told.len() == 1 && told[0].stops_on_lease_expiry());
+    let tasks = world.up("s");
+    assert!(tasks.len() == 1 && tasks[0].stops_on_lease_expiry());
     world.cut(&home);
     (0..60).for_each(|_| slots.tick(&mut world));
     assert_eq!(world.up("s").len(), 1);
@@ -137,7 +137,7 @@ fn a_node_that_is_lost_while_it_is_told_is_waited_for() {
 }
 
 #[test]
-fn a_clock_that_is_set_forward_gives_nobody_the_place() {
+fn forward_clock_jump_does_not_replace_single_task_early() {
     let mut world = World::new(2, 0);
     world.add_service("s", single(1)).unwrap();
     let mut slots = Slots::default();
@@ -153,7 +153,7 @@ fn a_clock_that_is_set_forward_gives_nobody_the_place() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_keeps_no_place_empty() {
+fn backward_clock_jump_does_not_delay_single_task_replacement() {
     for removes_node in [false, true] {
         let mut world = World::new(2, 0);
         world.add_service("s", single(1)).unwrap();
@@ -175,7 +175,7 @@ fn a_clock_that_is_set_back_keeps_no_place_empty() {
 }
 
 #[test]
-fn who_is_waited_for_is_told_anew_once_a_clock_was_set() {
+fn single_task_wait_is_recomputed_after_a_clock_change() {
     let mut world = World::new(4, 0);
     let mut slots = Slots::default();
     world.add_service("s", single(2)).unwrap();
@@ -186,20 +186,20 @@ fn who_is_waited_for_is_told_anew_once_a_clock_was_set() {
     world.cut_off.insert("node3".into());
     world.commit(vec![remove(ObjectKind::Node, "node3")]);
     (0..3).for_each(|_| slots.tick(&mut world));
-    // The world compares what is decided now with what a new leader would.
+    // `World` compares each decision with that of a new leader.
     world.set_clock_forward(0);
     (0..3).for_each(|_| slots.tick(&mut world));
 }
 
 #[test]
-fn one_that_its_node_has_stopped_by_itself_has_not_ended_well() {
+fn self_fenced_single_task_restarts_under_on_failure_policy() {
     let mut world = World::new(1, 0);
     let mut spec = single(1);
     let condition = RestartCondition::OnFailure;
     spec.task.restart = Some(RestartPolicy { condition, ..RestartPolicy::default() });
     world.add_service("s", spec).unwrap();
     world.ticks(8);
-    // Too short for the leader to notice.
+    // The partition is too short for the leader to notice.
     world.cut_off.insert("node0".into());
     world.ticks(17);
     assert!(world.running().is_empty());
@@ -241,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn there_are_never_two(events in proptest::collection::vec(event(), 1..25)) {
+    fn single_slot_never_runs_two_tasks_under_random_events(events in proptest::collection::vec(event(), 1..25)) {
         let mut world = World::new(4, 0);
         let mut slots = Slots::default();
         world.add_service("s", single(2)).unwrap();
@@ -275,7 +275,7 @@ proptest! {
     }
 }
 
-/// A way to no manager.
+/// A connection that reaches no manager.
 struct Nowhere;
 
 #[async_trait]
@@ -288,9 +288,9 @@ impl ManagerLink for Nowhere {
 }
 
 #[tokio::test]
-async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_away() {
+async fn restarted_agent_without_managers_stops_only_single_tasks() {
     let state = tempfile::tempdir().unwrap();
-    let (machine, clock) = (Machine::new("alone"), ManualClock::starting_at(1_000_000_000_000));
+    let (host, clock) = (Machine::new("alone"), ManualClock::starting_at(1_000_000_000_000));
     std::fs::create_dir(state.path().join("tasks")).unwrap();
     for (id, single) in [("one", true), ("many", false)] {
         let running = api::TaskState::Running.into();
@@ -302,7 +302,7 @@ async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_a
             ..Default::default()
         };
         std::fs::write(state.path().join("tasks").join(id), task.encode_to_vec()).unwrap();
-        machine.with(id, |container| (container.running, container.started) = (true, true));
+        host.with(id, |container| (container.running, container.started) = (true, true));
     }
     std::fs::write(state.path().join("lease"), (clock.now_ns() + 9 * SECOND).to_string()).unwrap();
     let stop = CancellationToken::new();
@@ -310,29 +310,29 @@ async fn a_node_without_managers_stops_them_by_itself_also_after_its_agent_was_a
         node_id: "alone".into(),
         state_dir: state.path().into(),
         run_dir: state.path().into(),
-        executor: Arc::new(machine.clone()),
+        executor: Arc::new(host.clone()),
         managers: Arc::new(Nowhere),
         data_path_addr: "192.168.1.1".into(),
         session: watch::Sender::new(None),
-        trouble: watch::Sender::new(None),
+        session_error: watch::Sender::new(None),
         health: crate::agent::HealthState::default(),
         authority: watch::Sender::default(),
         drain: Duration::ZERO,
         timing: Timing::default(),
-        surroundings: AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng)),
+        env: AgentEnv::simulated(Arc::new(clock.clone()), Arc::new(SystemRng)),
     });
     let working = tokio::spawn(agent.run(stop.clone()));
     clock.advance(Duration::from_secs(8));
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert_eq!(machine.running().len(), 2);
+    assert_eq!(host.running().len(), 2);
     for _ in 0..6000 {
         clock.advance(Duration::from_millis(500));
         tokio::time::sleep(Duration::from_millis(10)).await;
-        if machine.running().len() < 2 {
+        if host.running().len() < 2 {
             break;
         }
     }
-    assert_eq!(machine.running(), ["many"]);
+    assert_eq!(host.running(), ["many"]);
     stop.cancel();
     clock.advance(Duration::from_secs(60));
     working.await.unwrap().unwrap();

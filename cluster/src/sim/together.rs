@@ -14,7 +14,7 @@ use crate::model::{
     UpdateState,
 };
 
-/// Nothing happens to the others, which have room for all tasks and one more.
+/// The number of nodes that events affect. The other nodes have capacity for all tasks and one more.
 const TROUBLED: usize = 3;
 const SPARE: usize = 4;
 
@@ -39,7 +39,7 @@ enum Event {
     NewLeader,
 }
 
-/// Each with the seconds that pass after it.
+/// Random events, each with the number of seconds that pass after it.
 fn events(images: Vec<&'static str>) -> impl Strategy<Value = Vec<(Event, usize)>> {
     let node = || (0..TROUBLED).prop_map(|number| format!("node{number}"));
     let availability = select(vec![NodeAvailability::Active, NodeAvailability::Pause, NodeAvailability::Drain]);
@@ -57,7 +57,7 @@ fn events(images: Vec<&'static str>) -> impl Strategy<Value = Vec<(Event, usize)
     proptest::collection::vec((event, select(vec![0, 1, 2, 3, 5, 20])), 1..10)
 }
 
-/// Where and how often a service's tasks may be.
+/// The placement and number of a service's tasks.
 #[derive(Debug, Clone, Copy)]
 struct Kind {
     is_global: bool,
@@ -108,9 +108,9 @@ fn live_through(spec: ServiceSpec, events: Vec<(Event, usize)>) -> World {
     world.add_service("s", on_network(spec, NETWORKS[0])).unwrap();
     world.ticks(8);
     (TROUBLED..TROUBLED + SPARE).for_each(|number| world.add_node(&format!("node{number}")));
-    BAD.into_iter().for_each(|(image, fate)| world.set_fate(image, fate));
+    BAD.into_iter().for_each(|(image, outcome)| world.set_fate(image, outcome));
     for (event, seconds) in events {
-        // What makes no sense at the moment is refused.
+        // The control API rejects events that are invalid in the current state.
         match event {
             Event::Image(name) => _ = world.update_service("s", image(name)),
             Event::Scale(replicas) => _ = world.update_service("s", scale(replicas)),
@@ -133,16 +133,16 @@ fn live_through(spec: ServiceSpec, events: Vec<(Event, usize)>) -> World {
     world
 }
 
-/// Whether the tasks that are wanted run, as the service says and where they may, and no others.
+/// Whether exactly the desired tasks run, with the service's spec and on eligible nodes.
 fn is_as_wanted(world: &World) -> bool {
     let service = service(world);
     let nodes = || world.view.nodes().values();
     let is_paused = |id: &str| world.view.nodes()[id].spec.availability == NodeAvailability::Pause;
-    let mut wanted: Vec<_> = world.view.tasks_of_service("s").filter(|task| task.is_desired_to_run()).collect();
+    let mut desired: Vec<_> = world.view.tasks_of_service("s").filter(|task| task.is_desired_to_run()).collect();
     let count = match service.spec.mode {
         Mode::Replicated(replicas) => usize::try_from(replicas).unwrap(),
         _ => {
-            wanted.retain(|task| !is_paused(&task.node_id));
+            desired.retain(|task| !is_paused(&task.node_id));
             nodes().filter(|node| node.may_take_tasks()).count()
         }
     };
@@ -155,10 +155,10 @@ fn is_as_wanted(world: &World) -> bool {
             && is_reached
             && may_stay()
     };
-    service.phase() == Phase::Idle && wanted.len() == count && wanted.iter().all(is_right)
+    service.phase() == Phase::Idle && desired.len() == count && desired.iter().all(is_right)
 }
 
-/// Nodes stay as they are, but for those without which tasks have no volumes.
+/// Checks that the service converges. Only nodes that hold its tasks' volumes are brought back.
 fn gets_there(mut world: World) -> Result<(), TestCaseError> {
     for node in (0..TROUBLED).map(|number| format!("node{number}")) {
         if service(&world).spec.volume_affinity {
@@ -185,16 +185,16 @@ fn gets_there(mut world: World) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    // `PROPTEST_RNG_SEED` and `PROPTEST_CASES` ask for others, and for more.
+    // Set `PROPTEST_RNG_SEED` for other cases, and `PROPTEST_CASES` for more.
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn updates_that_work_come_to_their_end(kind in kinds(), config in configs(), events in events(GOOD.to_vec())) {
+    fn valid_service_updates_converge_under_random_events(kind in kinds(), config in configs(), events in events(GOOD.to_vec())) {
         gets_there(live_through(spec(kind, config), events))?;
     }
 
     #[test]
-    fn one_that_works_mends_what_others_have_broken(
+    fn valid_service_update_converges_after_random_failed_updates(
         kind in kinds(),
         config in configs(),
         progress_deadline_ns in select(vec![0, 15 * SECOND]),

@@ -46,12 +46,12 @@ async fn with_a_task() -> Swarm {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_and_signals_reach_a_container_and_its_bytes_come_back() {
+async fn tunnel_relays_bytes_both_ways_and_signals_to_the_container() {
     let swarm = with_a_task().await;
     let tunnel = enter(&swarm).await;
     let signals = tunnel.signals();
     tokio::task::spawn_blocking(move || signals.send(15)).await.unwrap();
-    let (mut client, near) = duplex(1 << 16);
+    let (mut client, local_end) = duplex(1 << 16);
     let sent: Vec<u8> = (0..3_u32 << 20).map(|number| (number % 253) as u8).collect();
     let (mut reader, mut writer) = tokio::io::split(&mut client);
     let writing = async {
@@ -59,18 +59,18 @@ async fn bytes_and_signals_reach_a_container_and_its_bytes_come_back() {
         writer.shutdown().await.unwrap();
     };
     let reading = async {
-        let mut heard = Vec::new();
-        reader.read_to_end(&mut heard).await.unwrap();
-        assert!(heard == sent, "{} of {} bytes", heard.len(), sent.len());
+        let mut received = Vec::new();
+        reader.read_to_end(&mut received).await.unwrap();
+        assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
     };
-    let (carried, (), ()) = tokio::join!(tunnel.relay_bytes(near), writing, reading);
+    let (carried, (), ()) = tokio::join!(tunnel.relay_bytes(local_end), writing, reading);
     assert_eq!(carried, Ok(()));
     let task = only_task(&swarm);
     assert_eq!(swarm.machines["node0"].containers()[&task.id].signals, ["15"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_opened_is_said_by_the_node() {
+async fn tunnel_to_closed_port_returns_the_nodes_error() {
     let swarm = with_a_task().await;
     let (_sender, parts) = ask(&swarm, TunnelEnd::Port(80)).await;
     let Some(Part::Failed(failed)) = parts.unwrap().next().await.unwrap().unwrap().part else { panic!("not refused") };
@@ -78,36 +78,36 @@ async fn what_cannot_be_opened_is_said_by_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tunnel_ends_aloud_with_its_node_and_with_the_leader() {
+async fn tunnel_fails_when_its_node_stops_or_the_leader_changes() {
     let mut swarm = with_a_task().await;
-    let (tunnel, (_client, near)) = (enter(&swarm).await, duplex(16));
-    let (end, ()) = tokio::join!(tunnel.relay_bytes(near), swarm.stop_agent("node0"));
+    let (tunnel, (_client, local_end)) = (enter(&swarm).await, duplex(16));
+    let (end, ()) = tokio::join!(tunnel.relay_bytes(local_end), swarm.stop_agent("node0"));
     end.unwrap_err();
     let (_sender, refused) = ask(&swarm, TunnelEnd::Port(80)).await;
     assert!(refused.err().unwrap().message().contains("cannot be reached now"));
 
     let mut swarm = with_a_task().await;
-    let (tunnel, (_client, near)) = (enter(&swarm).await, duplex(16));
+    let (tunnel, (_client, local_end)) = (enter(&swarm).await, duplex(16));
     let leader = swarm.leader.take().unwrap();
-    let (end, ()) = tokio::join!(tunnel.relay_bytes(near), leader.stop());
+    let (end, ()) = tokio::join!(tunnel.relay_bytes(local_end), leader.stop());
     let end = end.unwrap_err();
     assert!(end.message().contains("another leader"), "{end:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_node_answers_for_another() {
+async fn node_cannot_serve_another_nodes_tunnel() {
     let mut swarm = with_a_task().await;
     swarm.stop_agent("node0").await;
     let mut orders = silent(&swarm, "node0").await;
     let other = Link { node_id: "other".into(), addr: swarm.addr.subscribe() };
     let mut other = LogBrokerClient::new(other.channel(ConnectionKind::Alone).await.unwrap());
-    let answering = async {
+    let serving = async {
         let id = orders.message().await.unwrap().unwrap().id;
-        let said = futures::stream::iter([tunnel_message(Part::Serves(id))]);
-        let refused = other.serve_tunnel(said).await.unwrap_err();
+        let messages = futures::stream::iter([tunnel_message(Part::Serves(id))]);
+        let refused = other.serve_tunnel(messages).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Cancelled);
         drop(orders);
     };
-    let ((_, end), ()) = tokio::join!(ask(&swarm, TunnelEnd::Port(80)), answering);
+    let ((_, end), ()) = tokio::join!(ask(&swarm, TunnelEnd::Port(80)), serving);
     assert!(end.err().unwrap().message().contains("cannot be reached now"));
 }

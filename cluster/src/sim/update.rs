@@ -22,7 +22,7 @@ fn update_state(world: &World) -> UpdateState {
     world.view.services()["s"].update_state()
 }
 
-/// Ticks until the update ends; the fewest tasks that ran meanwhile and the most that did not.
+/// Ticks while the update runs, and returns the lowest number of tasks that were running.
 fn watch(world: &mut World, ticks: usize) -> usize {
     let mut fewest = usize::MAX;
     for _ in 0..ticks {
@@ -33,7 +33,7 @@ fn watch(world: &mut World, ticks: usize) -> usize {
 }
 
 #[test]
-fn an_update_goes_slot_by_slot() {
+fn rolling_update_replaces_one_slot_at_a_time() {
     let mut world = World::new(3, 0);
     world.add_service("s", with_update(replicated(4, "v1"), one_by_one())).unwrap();
     world.ticks(6);
@@ -46,7 +46,7 @@ fn an_update_goes_slot_by_slot() {
 }
 
 #[test]
-fn parallelism_nought_is_all_at_once() {
+fn update_parallelism_zero_replaces_all_tasks_at_once() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { parallelism: 0, ..UpdateConfig::default() };
     world.add_service("s", with_update(replicated(4, "v1"), config)).unwrap();
@@ -57,7 +57,7 @@ fn parallelism_nought_is_all_at_once() {
 }
 
 #[test]
-fn start_first_never_has_too_few() {
+fn start_first_update_never_drops_below_replica_count() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
     world.add_service("s", with_update(replicated(3, "v1"), config)).unwrap();
@@ -70,7 +70,7 @@ fn start_first_never_has_too_few() {
 }
 
 #[test]
-fn a_rollback_has_a_pace_and_an_order_of_its_own() {
+fn rollback_uses_delay_and_order_of_the_rollback_config() {
     let mut world = World::new(3, 0);
     let mut spec = with_update(replicated(3, "v1"), UpdateConfig { parallelism: 0, ..one_by_one() });
     spec.rollback = Some(UpdateConfig { delay_ns: 10 * SECOND, order: UpdateOrder::StartFirst, ..one_by_one() });
@@ -90,7 +90,7 @@ fn a_rollback_has_a_pace_and_an_order_of_its_own() {
 }
 
 #[test]
-fn the_delay_lies_between_two_slots() {
+fn update_delay_separates_task_replacements() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { delay_ns: 10 * SECOND, ..one_by_one() };
     world.add_service("s", with_update(replicated(3, "v1"), config)).unwrap();
@@ -104,7 +104,7 @@ fn the_delay_lies_between_two_slots() {
 }
 
 #[test]
-fn a_failing_update_pauses_and_leaves_the_rest_alone() {
+fn failed_update_pauses_and_keeps_remaining_old_tasks() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     world.add_service("s", with_update(replicated(4, "v1"), one_by_one())).unwrap();
@@ -113,7 +113,7 @@ fn a_failing_update_pauses_and_leaves_the_rest_alone() {
     world.ticks(60);
     assert_eq!(update_state(&world), UpdateState::Paused);
     assert_eq!(world.images("s").get("v1"), Some(&3));
-    // A task of the old version that ends meanwhile comes back as it was.
+    // An old task that ends during the pause is replaced with the old spec.
     let victim = world.up("s")[0].clone();
     world.set_availability(&victim.node_id, NodeAvailability::Drain).unwrap();
     world.ticks(20);
@@ -125,7 +125,7 @@ fn a_failing_update_pauses_and_leaves_the_rest_alone() {
 }
 
 #[test]
-fn a_port_of_the_node_is_given_back_before_the_next_task_gets_it() {
+fn start_first_update_stops_old_task_first_on_host_port_conflict() {
     let mut world = World::new(1, 0);
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
     let mut spec = with_update(published(replicated(1, "v1"), 8080), config);
@@ -135,14 +135,14 @@ fn a_port_of_the_node_is_given_back_before_the_next_task_gets_it() {
     world.update_service("s", image("v2")).unwrap();
     world.ticks(20);
     assert_eq!((world.images("s"), update_state(&world)), (BTreeMap::from([("v2".into(), 1)]), UpdateState::Completed));
-    // Another port is in nobody's way.
+    // A different host port does not conflict, so the new task starts first.
     world.update_service("s", |spec| spec.endpoint.ports[0].published_port = 9090).unwrap();
     assert_eq!(watch(&mut world, 20), 1);
     assert_eq!(world.up("s")[0].endpoint.ports[0].published_port, 9090);
 }
 
 #[test]
-fn where_no_node_may_have_another_task_the_old_one_goes_first() {
+fn start_first_update_stops_old_task_first_at_max_replicas_per_node() {
     let one_on_each = |nodes| {
         let mut world = World::new(nodes, 0);
         let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
@@ -159,14 +159,14 @@ fn where_no_node_may_have_another_task_the_old_one_goes_first() {
         assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 3)]));
         assert_eq!(update_state(&world), UpdateState::Completed);
     }
-    // Its place is of no use to one that may be nowhere.
+    // Stopping the old task would not help a new task that no node satisfies.
     let mut world = one_on_each(3);
     world.update_service("s", |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()]).unwrap();
     assert_eq!(watch(&mut world, 20), 3);
 }
 
 #[test]
-fn a_failing_start_first_update_keeps_what_runs() {
+fn failed_start_first_update_keeps_old_tasks_running() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
@@ -179,7 +179,7 @@ fn a_failing_start_first_update_keeps_what_runs() {
 }
 
 #[test]
-fn a_failing_update_rolls_back_and_says_so() {
+fn failed_update_rolls_back_and_reports_rollback_completed() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::Fails);
     let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
@@ -195,7 +195,7 @@ fn a_failing_update_rolls_back_and_says_so() {
 }
 
 #[test]
-fn a_rollback_does_without_the_port_that_another_service_has_got_meanwhile() {
+fn automatic_rollback_omits_port_taken_by_another_service() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::Fails);
     let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
@@ -212,16 +212,17 @@ fn a_rollback_does_without_the_port_that_another_service_has_got_meanwhile() {
     world.ticks(80);
     assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 2)]));
     assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
-    let said = world.view.services()["s"].update_status.clone().unwrap().message;
+    let message = world.view.services()["s"].update_status.clone().unwrap().message;
     assert!(
-        said.starts_with("rollback completed, due to") && said.ends_with("(1); service other has its port 8080 now"),
-        "{said}"
+        message.starts_with("rollback completed, due to")
+            && message.ends_with("(1); service other has its port 8080 now"),
+        "{message}"
     );
     assert_eq!(["s", "other"].map(|name| world.view.services()[name].allocated_ports().len()), [0, 1]);
 }
 
 #[test]
-fn a_rollback_that_does_without_the_last_port_leaves_no_task_a_way_out_of_internal_networks() {
+fn rollback_that_omits_last_port_leaves_tasks_only_on_internal_network() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_network("inner", false);
@@ -241,12 +242,12 @@ fn a_rollback_that_does_without_the_last_port_leaves_no_task_a_way_out_of_intern
     world.add_service("other", published(replicated(1, "v1"), 8080)).unwrap();
     world.ticks(80);
     assert_eq!(update_state(&world), UpdateState::RollbackCompleted);
-    let legs: Vec<usize> = world.up("s").iter().map(|task| task.networks.len()).collect();
-    assert_eq!(legs, [1, 1, 1]);
+    let network_counts: Vec<usize> = world.up("s").iter().map(|task| task.networks.len()).collect();
+    assert_eq!(network_counts, [1, 1, 1]);
 }
 
 #[test]
-fn a_rollback_does_without_the_address_that_a_container_has_got_meanwhile() {
+fn automatic_rollback_omits_address_taken_by_a_container() {
     let mut world = World::new(1, 0);
     world.set_fate("bad", Fate::Fails);
     world.add_network("app", false);
@@ -274,16 +275,16 @@ fn a_rollback_does_without_the_address_that_a_container_has_got_meanwhile() {
     })]);
     world.ticks(80);
     assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 1)]));
-    let said = world.view.services()["s"].update_status.clone().unwrap().message;
+    let message = world.view.services()["s"].update_status.clone().unwrap().message;
     assert!(
-        said.starts_with("rollback completed, due to")
-            && said.ends_with("(1); container other has its address 10.9.0.50 now"),
-        "{said}"
+        message.starts_with("rollback completed, due to")
+            && message.ends_with("(1); container other has its address 10.9.0.50 now"),
+        "{message}"
     );
 }
 
 #[test]
-fn with_continue_a_failing_update_reaches_every_slot() {
+fn update_failure_action_continue_updates_every_slot() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     let config = UpdateConfig { failure_action: UpdateFailureAction::Continue, ..one_by_one() };
@@ -296,7 +297,7 @@ fn with_continue_a_failing_update_reaches_every_slot() {
 }
 
 #[test]
-fn a_ratio_of_failures_is_tolerated() {
+fn update_pauses_only_above_max_failure_ratio() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     let config = UpdateConfig { max_failure_ratio: 0.5, ..one_by_one() };
@@ -313,7 +314,7 @@ fn a_ratio_of_failures_is_tolerated() {
 }
 
 #[test]
-fn a_new_port_replaces_the_tasks() {
+fn publishing_first_port_replaces_service_tasks() {
     let mut world = World::new(2, 0);
     world.add_service("s", with_update(replicated(2, "v1"), one_by_one())).unwrap();
     world.ticks(6);
@@ -327,7 +328,7 @@ fn a_new_port_replaces_the_tasks() {
 }
 
 #[test]
-fn an_update_does_not_need_the_leader_that_began_it() {
+fn rolling_update_continues_under_a_new_leader() {
     // The reconcilers keep no state, so it is enough that a new instance of each makes every decision.
     let mut world = World::new(3, 0);
     world.add_service("s", with_update(replicated(6, "v1"), UpdateConfig { parallelism: 2, ..one_by_one() })).unwrap();
@@ -340,13 +341,13 @@ fn an_update_does_not_need_the_leader_that_began_it() {
     assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 6)]));
 }
 
-/// Whether the tasks that run are the very ones that ran before.
+/// Whether exactly the tasks in `before` are still running.
 fn runs_on(world: &World, before: &[String]) -> bool {
     world.up("s").iter().map(|task| task.id.to_string()).collect::<Vec<_>>() == before
 }
 
 #[test]
-fn what_ran_before_a_failed_start_first_update_stays_when_it_is_taken_back() {
+fn rollback_of_failed_start_first_update_keeps_original_tasks() {
     for action in [UpdateFailureAction::Rollback, UpdateFailureAction::Pause] {
         let mut world = World::new(3, 0);
         world.set_fate("bad", Fate::FailsToStart);
@@ -370,7 +371,7 @@ fn what_ran_before_a_failed_start_first_update_stays_when_it_is_taken_back() {
 }
 
 #[test]
-fn a_start_first_update_that_is_taken_back_half_way_stops_what_has_not_begun() {
+fn rollback_during_start_first_update_stops_unready_new_task() {
     let mut world = World::new(3, 0);
     world.set_fate("slow", Fate::NeverReady);
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
@@ -388,7 +389,7 @@ fn a_start_first_update_that_is_taken_back_half_way_stops_what_has_not_begun() {
 }
 
 #[test]
-fn scaling_while_tasks_are_replaced_does_not_hurry_the_update() {
+fn scaling_during_update_does_not_skip_update_delay() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { delay_ns: 20 * SECOND, ..one_by_one() };
     world.add_service("s", with_update(replicated(4, "v1"), config)).unwrap();
@@ -403,7 +404,7 @@ fn scaling_while_tasks_are_replaced_does_not_hurry_the_update() {
 }
 
 #[test]
-fn tasks_that_an_update_has_not_reached_answer_at_its_new_port() {
+fn old_tasks_serve_newly_published_port_during_canary() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { canary: 1, ..one_by_one() };
     world.add_service("s", with_update(published(replicated(3, "v1"), 8080), config)).unwrap();
@@ -413,7 +414,10 @@ fn tasks_that_an_update_has_not_reached_answer_at_its_new_port() {
         spec.endpoint.ports[0].published_port = 9090;
     };
     let all_have = |world: &World, port: u32| {
-        world.up("s").iter().all(|task| task.endpoint.ports.iter().any(|own| own.published_port == port))
+        world
+            .up("s")
+            .iter()
+            .all(|task| task.endpoint.ports.iter().any(|config_port| config_port.published_port == port))
     };
     world.update_service("s", moved).unwrap();
     world.ticks(20);
@@ -424,7 +428,7 @@ fn tasks_that_an_update_has_not_reached_answer_at_its_new_port() {
 }
 
 #[test]
-fn a_paused_node_keeps_its_task_of_a_global_service_until_it_takes_tasks_again() {
+fn global_task_on_paused_node_is_updated_when_node_is_active() {
     let mut world = World::new(3, 0);
     world.add_service("s", ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") }).unwrap();
     world.ticks(6);
@@ -439,7 +443,7 @@ fn a_paused_node_keeps_its_task_of_a_global_service_until_it_takes_tasks_again()
 }
 
 #[test]
-fn an_update_that_has_failed_spreads_neither_by_draining_nor_by_being_taken_up() {
+fn failed_update_does_not_spread_on_drain_or_resume() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     world.add_service("s", ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") }).unwrap();
@@ -457,7 +461,7 @@ fn an_update_that_has_failed_spreads_neither_by_draining_nor_by_being_taken_up()
 }
 
 #[test]
-fn what_has_failed_for_good_gets_another_try_with_other_limits() {
+fn changing_limits_retries_permanently_failed_task() {
     let mut world = World::new(1, 0);
     world.set_fate("v1", Fate::Fails);
     let mut spec = replicated(1, "v1");
@@ -474,7 +478,7 @@ fn what_has_failed_for_good_gets_another_try_with_other_limits() {
 }
 
 #[test]
-fn a_node_that_only_a_failed_update_admits_gets_no_task() {
+fn node_eligible_only_under_failed_update_gets_no_global_task() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     let mut spec = ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") };
@@ -482,11 +486,11 @@ fn a_node_that_only_a_failed_update_admits_gets_no_task() {
     world.add_service("s", spec).unwrap();
     world.set_availability("node2", NodeAvailability::Drain).unwrap();
     world.ticks(6);
-    let everywhere = |spec: &mut ServiceSpec| {
+    let unconstrain = |spec: &mut ServiceSpec| {
         image("bad")(spec);
         spec.task.placement.constraints.clear();
     };
-    world.update_service("s", everywhere).unwrap();
+    world.update_service("s", unconstrain).unwrap();
     world.ticks(30);
     world.set_availability("node2", NodeAvailability::Active).unwrap();
     world.ticks(10);
@@ -494,7 +498,7 @@ fn a_node_that_only_a_failed_update_admits_gets_no_task() {
 }
 
 #[test]
-fn a_node_that_was_paused_during_a_rollback_has_its_turn_in_that() {
+fn node_paused_during_rollback_is_rolled_back_later() {
     let mut world = World::new(2, 0);
     let spec = ServiceSpec { mode: Mode::Global, ..replicated(0, "v1") };
     world.add_service("s", with_update(spec, UpdateConfig { canary: 1, ..one_by_one() })).unwrap();
@@ -513,7 +517,7 @@ fn a_node_that_was_paused_during_a_rollback_has_its_turn_in_that() {
 }
 
 #[test]
-fn a_paused_update_that_has_come_through_is_the_way_back_of_the_next() {
+fn recovered_paused_update_becomes_next_rollback_target() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "v1")).unwrap();
     world.ticks(6);
@@ -528,7 +532,7 @@ fn a_paused_update_that_has_come_through_is_the_way_back_of_the_next() {
 }
 
 #[test]
-fn an_update_that_got_no_further_costs_no_other_task_by_being_taken_up() {
+fn resuming_stalled_update_stops_no_further_task() {
     let mut world = World::new(3, 0);
     world.set_fate("slow", Fate::NeverReady);
     let config = UpdateConfig { progress_deadline_ns: 3 * SECOND, ..one_by_one() };
@@ -543,7 +547,7 @@ fn an_update_that_got_no_further_costs_no_other_task_by_being_taken_up() {
 }
 
 #[test]
-fn a_service_whose_update_has_failed_grows_by_what_works() {
+fn scaling_up_after_failed_update_uses_previous_spec() {
     let mut world = World::new(3, 0);
     world.set_fate("bad", Fate::FailsToStart);
     world.add_service("s", replicated(3, "v1")).unwrap();
@@ -559,7 +563,7 @@ fn a_service_whose_update_has_failed_grows_by_what_works() {
 }
 
 #[test]
-fn a_port_that_was_published_beside_an_update_stays_when_that_is_aborted() {
+fn port_change_during_canary_survives_abort() {
     let mut world = World::new(3, 0);
     let config = UpdateConfig { canary: 1, ..one_by_one() };
     world.add_service("s", with_update(published(replicated(3, "v1"), 8080), config)).unwrap();
@@ -574,30 +578,32 @@ fn a_port_that_was_published_beside_an_update_stays_when_that_is_aborted() {
 }
 
 #[test]
-fn an_update_that_has_failed_in_every_slot_keeps_its_way_back_through_other_changes() {
+fn fully_failed_update_keeps_rollback_spec_through_other_changes() {
     let changes: [fn(&mut ServiceSpec, i64); 3] = [
-        |spec, round| _ = spec.annotations.labels.insert("round".into(), round.to_string()),
-        |spec, round| spec.task.resources.limits.memory_bytes = (100 + round) << 20,
-        |spec, round| spec.mode = Mode::Replicated(1 + round.unsigned_abs() % 2),
+        |spec, iteration| _ = spec.annotations.labels.insert("round".into(), iteration.to_string()),
+        |spec, iteration| spec.task.resources.limits.memory_bytes = (100 + iteration) << 20,
+        |spec, iteration| spec.mode = Mode::Replicated(1 + iteration.unsigned_abs() % 2),
     ];
-    for (change, fate) in changes.into_iter().flat_map(|change| [(change, Fate::Fails), (change, Fate::FailsToStart)]) {
+    for (change, outcome) in
+        changes.into_iter().flat_map(|change| [(change, Fate::Fails), (change, Fate::FailsToStart)])
+    {
         let mut world = World::new(3, 0);
-        world.set_fate("bad", fate);
+        world.set_fate("bad", outcome);
         world.add_service("s", with_update(replicated(1, "v1"), one_by_one())).unwrap();
         world.ticks(6);
         world.update_service("s", image("bad")).unwrap();
         world.ticks(20);
-        for round in 0..30 {
-            world.update_service("s", |spec| change(spec, round)).unwrap();
-            world.ticks(1 + usize::try_from(round).unwrap());
-            let back = world.view.services()["s"].previous_spec.clone().unwrap();
-            assert_eq!(back.task.container.image, "v1", "{fate:?} in round {round}");
+        for iteration in 0..30 {
+            world.update_service("s", |spec| change(spec, iteration)).unwrap();
+            world.ticks(1 + usize::try_from(iteration).unwrap());
+            let previous = world.view.services()["s"].previous_spec.clone().unwrap();
+            assert_eq!(previous.task.container.image, "v1", "{outcome:?} in round {iteration}");
         }
     }
 }
 
 #[test]
-fn an_update_that_has_failed_in_every_slot_is_completed_by_limits_that_help() {
+fn fully_failed_update_completes_once_new_limits_fix_it() {
     let mut world = World::new(3, 0);
     world.set_fate("v2", Fate::Fails);
     world.add_service("s", with_update(replicated(1, "v1"), one_by_one())).unwrap();
@@ -611,7 +617,7 @@ fn an_update_that_has_failed_in_every_slot_is_completed_by_limits_that_help() {
 }
 
 #[test]
-fn a_rollback_that_has_failed_costs_no_more_tasks() {
+fn failed_rollback_pauses_without_stopping_more_tasks() {
     let mut world = World::new(3, 0);
     world.add_service("s", with_update(replicated(4, "v1"), UpdateConfig::default())).unwrap();
     world.ticks(6);
@@ -627,7 +633,7 @@ fn a_rollback_that_has_failed_costs_no_more_tasks() {
 }
 
 #[test]
-fn start_first_goes_on_when_the_new_tasks_node_is_lost() {
+fn start_first_update_completes_after_new_tasks_node_is_lost() {
     let mut world = World::new(3, 0);
     world.set_fate("v2", Fate::NeverReady);
     let config = UpdateConfig { order: UpdateOrder::StartFirst, ..one_by_one() };
@@ -643,7 +649,7 @@ fn start_first_goes_on_when_the_new_tasks_node_is_lost() {
 }
 
 #[test]
-fn updates_go_on_without_a_node_that_cannot_write() {
+fn rolling_update_completes_without_node_with_read_only_disk() {
     let mut world = World::new(2, 0);
     world.set_fate("v2", Fate::NeverReady);
     world.add_service("s", with_update(replicated(2, "v1"), one_by_one())).unwrap();
@@ -651,26 +657,28 @@ fn updates_go_on_without_a_node_that_cannot_write() {
     world.ticks(6);
     world.update_service("s", image("v2")).unwrap();
     world.ticks(10);
-    let sick = world.view.tasks_of_service("s").find(|task| task.spec.container.image == "v2").unwrap().node_id.clone();
-    world.change_node(&sick, |node| node.status.message = Node::disk_error_message("read-only"));
+    let faulty_node =
+        world.view.tasks_of_service("s").find(|task| task.spec.container.image == "v2").unwrap().node_id.clone();
+    world.change_node(&faulty_node, |node| node.status.message = Node::disk_error_message("read-only"));
     world.brains();
     world.set_fate("v2", Fate::Runs);
     world.update_service("all", image("v2")).unwrap();
     world.ticks(60);
     assert_eq!(update_state(&world), UpdateState::Completed);
-    assert_eq!(world.up("s").iter().filter(|task| task.node_id != sick).count(), 2);
+    assert_eq!(world.up("s").iter().filter(|task| task.node_id != faulty_node).count(), 2);
     assert_eq!(world.images("all"), BTreeMap::from([("v1".into(), 1), ("v2".into(), 1)]));
-    world.change_node(&sick, |node| node.status.message.clear());
+    world.change_node(&faulty_node, |node| node.status.message.clear());
     world.ticks(30);
     assert_eq!(world.images("all"), BTreeMap::from([("v2".into(), 2)]));
 }
 
 #[test]
-fn what_a_paused_update_could_not_start_relieves_nobody() {
-    let nowhere: fn(&mut ServiceSpec) = |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()];
+fn paused_updates_unstarted_task_does_not_block_rescheduling() {
+    let unschedulable: fn(&mut ServiceSpec) =
+        |spec| spec.task.placement.constraints = vec!["node.hostname==none".into()];
     let drain: fn(&mut World, &str) = |world, node| world.set_availability(node, NodeAvailability::Drain).unwrap();
-    for change in [nowhere, |spec| image("ill")(spec)] {
-        for trouble in [drain, World::cut] {
+    for change in [unschedulable, |spec| image("ill")(spec)] {
+        for disrupt in [drain, World::cut] {
             let mut world = World::new(2, 0);
             world.set_fate("ill", Fate::NeverReady);
             let config =
@@ -681,7 +689,7 @@ fn what_a_paused_update_could_not_start_relieves_nobody() {
             world.ticks(20);
             assert_eq!(update_state(&world), UpdateState::Paused);
             let node = world.up("s")[0].node_id.clone();
-            trouble(&mut world, &node);
+            disrupt(&mut world, &node);
             world.ticks(20);
             assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 1)]));
             assert_ne!(world.up("s")[0].node_id, node);
@@ -689,7 +697,7 @@ fn what_a_paused_update_could_not_start_relieves_nobody() {
     }
 }
 
-/// Two tasks run, and there is no room for the third.
+/// A swarm in which two tasks run, and no node has capacity for the third.
 fn crowded() -> World {
     let mut world = World::new(2, 0);
     let mut spec = with_update(replicated(3, "v1"), one_by_one());
@@ -700,7 +708,7 @@ fn crowded() -> World {
 }
 
 #[test]
-fn a_slot_that_never_had_room_keeps_no_other_from_its_update() {
+fn unschedulable_slot_does_not_block_update_of_other_slots() {
     let mut world = crowded();
     for name in ["v2", "v3"] {
         world.update_service("s", image(name)).unwrap();
@@ -713,7 +721,7 @@ fn a_slot_that_never_had_room_keeps_no_other_from_its_update() {
 }
 
 #[test]
-fn an_update_that_asks_for_other_room_is_tried_where_nothing_runs() {
+fn update_with_new_reservations_tries_the_pending_slot_first() {
     let mut world = crowded();
     for name in ["v2", "v3"] {
         let larger = |spec: &mut ServiceSpec| {

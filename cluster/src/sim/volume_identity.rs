@@ -294,10 +294,10 @@ fn a_copy_that_a_restore_has_replaced_is_neither_used_nor_the_last_to_be_pruned(
     switch(&mut world, VolumeOperationKind::Restore, &["data"]);
     world.heal("node0");
     world.ticks(SETTLE);
-    assert_eq!(world.disk("node0")["data"].kept_for, "");
+    assert_eq!(world.disk("node0")["data"].keep_reason, "");
     world.remove_service("s").unwrap();
     world.ticks(SETTLE);
-    assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].kept_for.is_empty()), [true, false]);
+    assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].keep_reason.is_empty()), [true, false]);
     deploy(&mut world, "new", stateful(2));
     assert_eq!(Vec::from_iter(world.up("new").iter().map(|task| task.node_id.as_str())), ["node1", "node2"]);
     world.update_service("new", scale(3)).unwrap();
@@ -317,7 +317,7 @@ fn the_source_of_a_move_is_outdated_when_a_revert_brings_it_back() {
     reboot(&mut world, |disk| *disk = before);
     world.remove_service("s").unwrap();
     world.ticks(SETTLE);
-    assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].kept_for.is_empty()), [true, false]);
+    assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].keep_reason.is_empty()), [true, false]);
     deploy(&mut world, "global", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..stateful(1) });
     assert!(world.view.tasks_of_service("global").any(|task| task.volume_warning.contains("is an outdated copy")));
 }
@@ -347,7 +347,7 @@ fn a_rollback_finds_the_volumes_of_the_previous_spec() {
         change(&mut world, |spec| spec.task.container.mounts[0].source = "v16".into());
         switch(&mut world, VolumeOperationKind::Move, if has_logs { &["logs", "v16"] } else { &["v16"] });
         assert_eq!(world.up("s")[0].node_id, "node1");
-        assert_eq!(world.disk("node0")[name].kept_for, "it has the data of s.1");
+        assert_eq!(world.disk("node0")[name].keep_reason, "it has the data of s.1");
         world.roll_back_service("s").unwrap();
         world.ticks(SETTLE);
         if has_logs {

@@ -36,7 +36,7 @@ struct Disk {
     staged: BTreeMap<String, Data>,
     installed: BTreeSet<String>,
     tombstones: BTreeSet<String>,
-    kept: Vec<Data>,
+    retained: Vec<Data>,
 }
 
 struct Swarm {
@@ -116,7 +116,7 @@ impl Swarm {
                 let was_locked = disk.locked_by.take_if(|owner| owner == id).is_some();
                 match action {
                     DeleteSource if was_locked => disk.volume = None,
-                    KeepSource if was_locked => disk.kept.extend(disk.volume.take()),
+                    KeepSource if was_locked => disk.retained.extend(disk.volume.take()),
                     Discard if disk.installed_by.take_if(|owner| owner == id).is_some() => disk.volume = None,
                     _ => {}
                 }
@@ -130,7 +130,7 @@ impl Swarm {
             Receive | Stage => _ = disk.staged.insert(id.clone(), source?),
             Download => _ = disk.staged.insert(id.clone(), *self.backups.last()?),
             Install => {
-                disk.kept.extend(disk.volume.replace(disk.staged.remove(id)?));
+                disk.retained.extend(disk.volume.replace(disk.staged.remove(id)?));
                 disk.installed.insert(id.clone());
                 disk.installed_by = Some(id.clone());
                 if operation.kind() == VolumeOperationKind::Restore {
@@ -152,12 +152,12 @@ impl Swarm {
             backup,
             ..Default::default()
         };
-        self.world.asked(|control| VolumeControl::start_operation(control, Request::new(request)).now_or_never())
+        self.world.call_control(|control| VolumeControl::start_operation(control, Request::new(request)).now_or_never())
     }
 
     fn cancel(&mut self) -> Result<(), Status> {
         let request = Request::new(OperationRequest { r#ref: "data".into() });
-        self.world.asked(|control| VolumeControl::cancel_operation(control, request).now_or_never())
+        self.world.call_control(|control| VolumeControl::cancel_operation(control, request).now_or_never())
     }
 
     fn change_leader(&mut self) {
@@ -287,7 +287,7 @@ fn seeded_faults_lose_no_transaction() {
 }
 
 #[test]
-fn the_source_is_kept_if_the_moved_task_fails() {
+fn volume_move_keeps_source_if_moved_task_fails() {
     let mut swarm = Swarm::new(0, without_affinity());
     let (from, to) = (swarm.home(), swarm.other_node());
     swarm.world.machines[&to].set_fate("db", Fate::FailsToStart);
@@ -295,7 +295,7 @@ fn the_source_is_kept_if_the_moved_task_fails() {
     swarm.run_until(VolumePhase::Failed);
     swarm.ticks(5);
     assert!(swarm.last_operation().error.contains("s.1 does not stay running"));
-    assert_eq!(swarm.disks[&from].kept.len(), 1);
+    assert_eq!(swarm.disks[&from].retained.len(), 1);
 }
 
 #[test]
@@ -361,7 +361,7 @@ fn default_affinity_returns_a_recreated_service_to_its_data() {
 }
 
 #[test]
-fn a_task_that_starts_without_its_data_says_so() {
+fn task_started_away_from_its_volume_gets_a_warning() {
     let mut swarm = Swarm::new(0, without_affinity());
     let from = swarm.home();
     assert_eq!(swarm.world.up("s")[0].volume_warning, "");
@@ -383,13 +383,15 @@ fn a_replica_is_not_moved_onto_the_volume_of_another() {
     let (from, to) = (nodes[0].clone(), nodes[1].clone());
     let request =
         Request::new(StartOperationRequest { volume: "data".into(), from, to, replace: true, ..Default::default() });
-    let refused =
-        swarm.world.asked(|control| VolumeControl::start_operation(control, request).now_or_never()).unwrap_err();
+    let refused = swarm
+        .world
+        .call_control(|control| VolumeControl::start_operation(control, request).now_or_never())
+        .unwrap_err();
     assert!(refused.message().contains("would write to the same files"), "{refused}");
 }
 
 #[test]
-fn a_restore_gives_way_to_a_lost_node_that_returns() {
+fn volume_restore_fails_when_lost_node_returns_with_the_volume() {
     let mut swarm = Swarm::new(0, stateful(1));
     let (lost, to) = (swarm.home(), swarm.other_node());
     swarm.world.cut(&lost);

@@ -15,7 +15,7 @@ pub(super) fn stateful(replicas: u64) -> ServiceSpec {
     ServiceSpec { volume_affinity: true, ..spec }
 }
 
-/// Where each slot's task is up.
+/// The node of each slot's running task.
 fn places(world: &World) -> BTreeMap<u64, String> {
     world.up("s").iter().map(|task| (task.slot, task.node_id.to_string())).collect()
 }
@@ -31,7 +31,7 @@ fn world_of(nodes: usize, replicas: u64) -> World {
 }
 
 #[test]
-fn updates_scaling_and_lost_nodes_move_no_task_away_from_its_volume() {
+fn volume_affinity_holds_through_updates_scaling_and_node_loss() {
     let mut world = world_of(3, 3);
     let home = places(&world);
     assert_eq!(home.len(), 3);
@@ -63,7 +63,7 @@ fn updates_scaling_and_lost_nodes_move_no_task_away_from_its_volume() {
 }
 
 #[test]
-fn a_task_is_let_go_when_its_user_says_so_or_its_node_is_removed() {
+fn volume_affinity_ends_when_disabled_or_node_is_removed() {
     for release in [
         (|world, _| world.update_service("s", |spec| spec.volume_affinity = false).unwrap()) as fn(&mut World, &str),
         |world, node| world.commit(vec![remove(ObjectKind::Node, node)]),
@@ -80,7 +80,7 @@ fn a_task_is_let_go_when_its_user_says_so_or_its_node_is_removed() {
 }
 
 #[test]
-fn there_has_to_be_a_volume() {
+fn volume_affinity_requires_a_named_local_volume() {
     let mut world = World::new(1, 0);
     let mut spec = stateful(1);
     spec.task.container.mounts.clear();
@@ -88,7 +88,7 @@ fn there_has_to_be_a_volume() {
 }
 
 #[test]
-fn a_task_that_may_not_be_missing_stays_with_its_volume_on_a_drained_node() {
+fn max_unavailable_zero_keeps_volume_task_on_drained_node() {
     let mut world = world_of(2, 1);
     let home = places(&world);
     let config = UpdateConfig { max_unavailable: Some(0), ..UpdateConfig::default() };
@@ -100,15 +100,15 @@ fn a_task_that_may_not_be_missing_stays_with_its_volume_on_a_drained_node() {
 }
 
 #[test]
-fn an_update_that_is_taken_back_finds_the_volumes_again() {
+fn rollback_returns_tasks_to_the_nodes_of_their_volumes() {
     let mut world = world_of(1, 2);
     let home = places(&world);
     world.add_node("node1");
-    let without = |spec: &mut ServiceSpec| {
+    let remove_volumes = |spec: &mut ServiceSpec| {
         spec.update = Some(UpdateConfig { parallelism: 1, canary: 1, ..UpdateConfig::default() });
         (spec.volume_affinity, spec.task.container.mounts) = (false, Vec::new());
     };
-    world.update_service("s", without).unwrap();
+    world.update_service("s", remove_volumes).unwrap();
     world.ticks(20);
     assert_ne!(places(&world), home);
     world.update_service("s", scale(3)).unwrap();
@@ -118,14 +118,14 @@ fn an_update_that_is_taken_back_finds_the_volumes_again() {
 }
 
 #[test]
-fn a_task_that_was_let_go_keeps_to_what_it_has_written_since() {
+fn reenabled_volume_affinity_pins_task_to_its_new_node() {
     let mut world = world_of(2, 1);
     let home = places(&world)[&1].clone();
-    let elsewhere = |spec: &mut ServiceSpec| {
+    let relocate = |spec: &mut ServiceSpec| {
         spec.update = Some(UpdateConfig { monitor_ns: Some(3600 * SECOND), ..UpdateConfig::default() });
         (spec.volume_affinity, spec.task.placement.constraints) = (false, vec![format!("node.id!={home}")]);
     };
-    world.update_service("s", elsewhere).unwrap();
+    world.update_service("s", relocate).unwrap();
     world.ticks(20);
     world.update_service("s", |spec| spec.volume_affinity = true).unwrap();
     world.ticks(2);
@@ -134,7 +134,7 @@ fn a_task_that_was_let_go_keeps_to_what_it_has_written_since() {
 }
 
 #[test]
-fn an_update_stops_no_task_whose_node_would_not_take_the_next() {
+fn update_skips_volume_affinity_task_on_paused_or_drained_node() {
     for availability in [NodeAvailability::Pause, NodeAvailability::Drain] {
         let mut world = world_of(2, 2);
         let home = places(&world);
@@ -152,7 +152,7 @@ fn an_update_stops_no_task_whose_node_would_not_take_the_next() {
 }
 
 #[test]
-fn a_spare_node_is_no_room_for_a_task_that_keeps_to_its_volume() {
+fn start_first_update_with_volume_affinity_ignores_spare_nodes() {
     let mut world = World::new(3, 0);
     let mut spec = stateful(2);
     spec.task.placement.max_replicas_per_node = 1;
@@ -165,7 +165,7 @@ fn a_spare_node_is_no_room_for_a_task_that_keeps_to_its_volume() {
 }
 
 #[test]
-fn no_other_task_takes_the_room_at_a_volume() {
+fn other_slots_cannot_displace_a_task_from_its_volumes_node() {
     let mut world = world_of(1, 1);
     world.update_service("s", |spec| spec.task.placement.max_replicas_per_node = 1).unwrap();
     world.update_service("s", scale(2)).unwrap();
@@ -179,7 +179,7 @@ fn no_other_task_takes_the_room_at_a_volume() {
 }
 
 #[test]
-fn an_update_completes_without_the_slots_whose_volumes_are_away() {
+fn update_completes_without_slots_whose_volume_nodes_are_unavailable() {
     let mut world = world_of(3, 3);
     let home = places(&world);
     world.set_availability(&home[&3], NodeAvailability::Drain).unwrap();
@@ -192,7 +192,7 @@ fn an_update_completes_without_the_slots_whose_volumes_are_away() {
 }
 
 #[test]
-fn the_slots_that_ran_last_are_the_first_to_return() {
+fn scale_up_with_volume_affinity_reuses_most_recently_run_slots() {
     let mut world = world_of(3, 3);
     let home = places(&world);
     world.set_availability(&home[&2], NodeAvailability::Drain).unwrap();

@@ -1,8 +1,8 @@
 //! A deterministic swarm in one thread: the real control API and reconcilers over a store without Raft, simulated hosts
 //! that follow the real worker's steps, and a manual clock. The same calls and seed give the same result.
 //!
-//! **Invariant:** after every round no address and no port is given twice, and no task's state has gone back; the world
-//! stops at the first that is.
+//! **Invariant:** after every tick, no address or port is allocated twice and no task's state has regressed. The simulation panics at the
+//! first violation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,12 +37,12 @@ use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
 
 impl Brains {
-    /// Of a manager that leads since then, nanoseconds since the epoch.
-    fn since(leads_since_ns: i64) -> Self {
-        Self { orchestrator: Orchestrator::new(Timing::default(), leads_since_ns), ..Self::default() }
+    /// The reconcilers of a manager that became leader at this time, in nanoseconds since the epoch.
+    fn since(leader_since_ns: i64) -> Self {
+        Self { orchestrator: Orchestrator::new(Timing::default(), leader_since_ns), ..Self::default() }
     }
 
-    /// In the order in which a task passes them.
+    /// All reconcilers, in the order in which they process a task.
     pub(super) fn all(&mut self) -> [&mut dyn Reconciler; 6] {
         [
             &mut self.orchestrator,
@@ -57,12 +57,12 @@ impl Brains {
 
 /// A second in nanoseconds.
 pub const SECOND: i64 = 1_000_000_000;
-/// When every world begins, in nanoseconds since the epoch.
+/// The start time of every simulation, in nanoseconds since the epoch.
 const BEGINNING_NS: u64 = 1_000_000_000_000;
-/// Steps of one task in a round; none has more to do before it waits for something.
+/// The most steps that one task takes in a tick. No task needs more before it has to wait.
 const STEPS_MAX: usize = 8;
 
-/// Numbers from a seed (splitmix64), and ids in the order in which they are asked for, unless the next is given.
+/// Generates seeded random numbers (splitmix64), and sequential IDs unless the next ID is preset.
 #[derive(Debug)]
 pub(super) struct Seeded(Mutex<Source>);
 
@@ -70,8 +70,8 @@ pub(super) struct Seeded(Mutex<Source>);
 pub(super) struct Source {
     state: u64,
     ids: u64,
-    /// The next.
-    pub(super) given: VecDeque<String>,
+    /// The IDs to return next.
+    pub(super) preset_ids: VecDeque<String>,
 }
 
 impl Seeded {
@@ -92,7 +92,7 @@ impl Chance for Seeded {
 
     fn id(&self) -> String {
         self.with(|source| {
-            source.given.pop_front().unwrap_or_else(|| {
+            source.preset_ids.pop_front().unwrap_or_else(|| {
                 source.ids += 1;
                 format!("t{:06}", source.ids)
             })
@@ -100,30 +100,30 @@ impl Chance for Seeded {
     }
 }
 
-/// The world.
+/// A simulated swarm.
 pub struct World {
     /// The committed state.
     pub(crate) view: Arc<View>,
-    /// By node. A removed node's machine goes on.
+    /// The simulated hosts, by node ID. A removed node's host keeps running.
     pub machines: BTreeMap<String, Machine>,
-    /// Nodes that nobody can reach; what they run goes on.
+    /// Partitioned nodes. Their containers keep running.
     pub cut_off: BTreeSet<String>,
-    /// Tasks that were together in a place on nodes that answer.
+    /// Pairs of tasks that ran in the same slot at the same time, on reachable nodes.
     pub doubles: Vec<(String, String)>,
     pub(super) store: Arc<MemoryStore>,
     pub(super) control: ControlService,
     pub(super) clock: ManualClock,
-    pub(super) chance: Arc<Seeded>,
-    fates: BTreeMap<String, Fate>,
+    pub(super) rng: Arc<Seeded>,
+    outcomes: BTreeMap<String, Fate>,
     last_states: BTreeMap<String, TaskState>,
-    /// When each node was last heard of, nanoseconds since the epoch.
-    heard_ns: BTreeMap<String, i64>,
-    /// Tasks of which their nodes know that they may run only once.
+    /// The time of the last contact with each node, in nanoseconds since the epoch.
+    last_contact_ns: BTreeMap<String, i64>,
+    /// Tasks that their nodes know to be `--single`.
     single: BTreeSet<TaskId>,
-    /// Those of them that a node without managers has stopped.
+    /// The `--single` tasks that a node stopped after it lost contact with the managers.
     let_go: BTreeSet<TaskId>,
-    leads_since_ns: i64,
-    pub(super) brains: Brains,
+    leader_since_ns: i64,
+    pub(super) reconcilers: Brains,
     /// The nodes' volumes, if a test simulates them.
     #[cfg(test)]
     pub(super) disks: Option<super::disks::Disks>,
@@ -141,16 +141,16 @@ pub(super) struct Brains {
 }
 
 impl World {
-    /// A swarm of so many nodes, with an ingress network. Chance is the same for the same seed.
+    /// Creates a swarm of `nodes` nodes with an ingress network. The same seed gives the same random choices.
     pub fn new(nodes: usize, seed: u64) -> Self {
         let clock = ManualClock::starting_at(BEGINNING_NS);
-        let source = Source { state: seed, ids: 0, given: VecDeque::new() };
-        let chance = Arc::new(Seeded(Mutex::new(source)));
-        let surroundings = AgentEnv::simulated(Arc::new(clock.clone()), chance.clone());
-        let store = Arc::new(MemoryStore::new().with_clock(surroundings.clock.clone()));
+        let source = Source { state: seed, ids: 0, preset_ids: VecDeque::new() };
+        let rng = Arc::new(Seeded(Mutex::new(source)));
+        let env = AgentEnv::simulated(Arc::new(clock.clone()), rng.clone());
+        let store = Arc::new(MemoryStore::new().with_clock(env.clock.clone()));
         let stop = CancellationToken::new();
-        let logs = LogBroker::new(store.clone(), surroundings.clone(), stop.clone());
-        let control = ControlService::new(store.clone(), None, logs, Timing::default(), surroundings, stop);
+        let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
+        let control = ControlService::new(store.clone(), None, logs, Timing::default(), env, stop);
         let mut world = Self {
             view: store.view(),
             machines: BTreeMap::new(),
@@ -159,14 +159,14 @@ impl World {
             store,
             control,
             clock,
-            chance,
-            fates: BTreeMap::new(),
+            rng,
+            outcomes: BTreeMap::new(),
             last_states: BTreeMap::new(),
-            heard_ns: BTreeMap::new(),
+            last_contact_ns: BTreeMap::new(),
             single: BTreeSet::new(),
             let_go: BTreeSet::new(),
-            leads_since_ns: 0,
-            brains: Brains::default(),
+            leader_since_ns: 0,
+            reconcilers: Brains::default(),
             #[cfg(test)]
             disks: None,
         };
@@ -193,62 +193,62 @@ impl World {
         self.clock.now_ns()
     }
 
-    /// So much time passes, in nanoseconds, and nobody does anything.
+    /// Advances the clock without running the reconcilers or the nodes.
     pub fn pass(&self, nanoseconds: i64) {
         self.clock.advance(Duration::from_nanos(nanoseconds.unsigned_abs()));
     }
 
-    /// Another manager leads, whose clock is ahead by so many nanoseconds.
+    /// Switches to a new leader whose clock is `ahead_ns` ahead.
     pub(crate) fn change_leader(&mut self, ahead_ns: i64) {
         self.clock.set_wall_clock(self.clock.now() + Duration::from_nanos(ahead_ns.unsigned_abs()));
-        self.heard_ns.values_mut().for_each(|heard| *heard += ahead_ns);
-        self.leads_since_ns = self.now_ns();
-        self.brains = Brains::since(self.leads_since_ns);
+        self.last_contact_ns.values_mut().for_each(|last_contact| *last_contact += ahead_ns);
+        self.leader_since_ns = self.now_ns();
+        self.reconcilers = Brains::since(self.leader_since_ns);
         #[cfg(test)]
         self.disks.iter_mut().for_each(super::disks::Disks::change_leader);
     }
 
-    /// Somebody sets the leader's clock forward; no time passes.
+    /// Sets the leader's wall clock forward; no time passes.
     #[cfg(test)]
     pub(crate) fn set_clock_forward(&mut self, nanoseconds: i64) {
         self.clock.set_wall_clock(self.clock.now() + Duration::from_nanos(nanoseconds.unsigned_abs()));
-        self.heard_ns.values_mut().for_each(|heard| *heard += nanoseconds);
-        self.leads_since_ns = self.now_ns();
-        self.brains.orchestrator.clock_was_set(self.now_ns());
+        self.last_contact_ns.values_mut().for_each(|last_contact| *last_contact += nanoseconds);
+        self.leader_since_ns = self.now_ns();
+        self.reconcilers.orchestrator.clock_was_set(self.now_ns());
     }
 
-    /// Somebody sets the leader's clock back, or one with another clock leads; no time passes.
+    /// Sets the leader's wall clock back, as a leader change may also do; no time passes.
     #[cfg(test)]
     pub(crate) fn set_clock_back(&mut self, nanoseconds: i64) {
         self.clock.set_wall_clock(self.clock.now() - Duration::from_nanos(nanoseconds.unsigned_abs()));
-        self.heard_ns.values_mut().for_each(|heard| *heard -= nanoseconds);
-        self.leads_since_ns = self.leads_since_ns.min(self.now_ns());
+        self.last_contact_ns.values_mut().for_each(|last_contact| *last_contact -= nanoseconds);
+        self.leader_since_ns = self.leader_since_ns.min(self.now_ns());
     }
 
-    /// Some number below `limit`.
+    /// A random number below `limit`.
     pub fn below(&self, limit: usize) -> usize {
-        usize::try_from(self.chance.number() % (limit.max(1) as u64)).unwrap_or(0)
+        usize::try_from(self.rng.number() % (limit.max(1) as u64)).unwrap_or(0)
     }
 
-    /// Commits what nobody asked the control API for.
+    /// Commits actions directly to the store, bypassing the control API.
     pub fn commit(&mut self, actions: Vec<StoreAction>) {
         let committed = self.store.propose(actions).now_or_never();
         assert!(matches!(committed, Some(Ok(_))), "not committed: {committed:?}");
         self.view = self.store.view();
     }
 
-    /// Makes a network with its name for its id. Not by the control API, which waits for the allocator.
+    /// Creates a network whose ID is its name. This bypasses the control API, which would wait for the allocator.
     pub fn add_network(&mut self, name: &str, ingress: bool) {
         let annotations = Annotations { name: name.into(), ..Annotations::default() };
         let spec = NetworkSpec { annotations, driver: "overlay".into(), ingress, ..NetworkSpec::default() };
         self.commit(vec![create(Network { id: name.into(), spec, ..Network::default() })]);
     }
 
-    /// A machine joins, as the authority and the dispatcher write it down.
+    /// Adds a node, as the CA and the dispatcher would record its join.
     pub fn add_node(&mut self, id: &str) {
-        let machine = Machine::new(id);
-        self.fates.iter().for_each(|(image, fate)| machine.set_fate(image, *fate));
-        self.machines.insert(id.to_owned(), machine);
+        let host = Machine::new(id);
+        self.outcomes.iter().for_each(|(image, outcome)| host.set_fate(image, *outcome));
+        self.machines.insert(id.to_owned(), host);
         let node = Node {
             id: id.into(),
             description: Some(description(id)),
@@ -266,10 +266,10 @@ impl World {
         self.commit(vec![update(node)]);
     }
 
-    /// Says what becomes of an image's containers, everywhere.
-    pub fn set_fate(&mut self, image: &str, fate: Fate) {
-        self.fates.insert(image.to_owned(), fate);
-        self.machines.values().for_each(|machine| machine.set_fate(image, fate));
+    /// Sets how the containers of an image behave on all hosts.
+    pub fn set_fate(&mut self, image: &str, outcome: Fate) {
+        self.outcomes.insert(image.to_owned(), outcome);
+        self.machines.values().for_each(|host| host.set_fate(image, outcome));
     }
 
     /// The node's connections are lost, and the leader notices.
@@ -278,7 +278,7 @@ impl World {
         self.set_node_state(node, NodeState::Down);
     }
 
-    /// The node is in touch again.
+    /// Reconnects a partitioned node.
     pub fn heal(&mut self, node: &str) {
         self.cut_off.remove(node);
         self.set_node_state(node, NodeState::Ready);
@@ -301,7 +301,7 @@ impl World {
         let mut spec = node.spec.clone();
         spec.availability = availability;
         let request = UpdateNodeRequest { r#ref: id.into(), version: node.meta.version, spec: Some(spec.into()) };
-        self.asked(|control| Control::update_node(control, Request::new(request)).now_or_never())
+        self.call_control(|control| Control::update_node(control, Request::new(request)).now_or_never())
     }
 
     /// `service create`; the service's id and name are `id`.
@@ -310,11 +310,12 @@ impl World {
     /// As the control API says.
     pub fn add_service(&mut self, id: &str, mut spec: ServiceSpec) -> Result<(), Status> {
         id.clone_into(&mut spec.annotations.name);
-        self.chance.with(|source| source.given.push_back(id.to_owned()));
+        self.rng.with(|source| source.preset_ids.push_back(id.to_owned()));
         let request = CreateServiceRequest { spec: Some(spec.into()) };
-        let answer = self.asked(|control| Control::create_service(control, Request::new(request)).now_or_never());
-        self.chance.with(|source| source.given.clear());
-        answer
+        let result =
+            self.call_control(|control| Control::create_service(control, Request::new(request)).now_or_never());
+        self.rng.with(|source| source.preset_ids.clear());
+        result
     }
 
     /// `service update`.
@@ -331,7 +332,7 @@ impl World {
             spec: Some(spec.into()),
             ..UpdateServiceRequest::default()
         };
-        self.asked(|control| Control::update_service(control, Request::new(request)).now_or_never())
+        self.call_control(|control| Control::update_service(control, Request::new(request)).now_or_never())
     }
 
     /// `service rollback`.
@@ -362,7 +363,7 @@ impl World {
         let version = self.view.services().get(id).map_or(0, |service| service.meta.version);
         let mut request = UpdateServiceRequest { r#ref: id.into(), version, ..UpdateServiceRequest::default() };
         step(&mut request);
-        self.asked(|control| Control::update_service(control, Request::new(request)).now_or_never())
+        self.call_control(|control| Control::update_service(control, Request::new(request)).now_or_never())
     }
 
     /// `service rebalance`; so many tasks move at the same time.
@@ -371,7 +372,7 @@ impl World {
     /// As the control API says.
     pub fn rebalance(&mut self, id: &str, parallelism: u64) -> Result<(), Status> {
         let request = RebalanceServiceRequest { r#ref: id.into(), parallelism };
-        self.asked(|control| Control::rebalance_service(control, Request::new(request)).now_or_never())
+        self.call_control(|control| Control::rebalance_service(control, Request::new(request)).now_or_never())
     }
 
     /// `service rm`.
@@ -380,20 +381,20 @@ impl World {
     /// As the control API says.
     pub fn remove_service(&mut self, id: &str) -> Result<(), Status> {
         let request = RemoveServiceRequest { r#ref: id.into() };
-        self.asked(|control| Control::remove_service(control, Request::new(request)).now_or_never())
+        self.call_control(|control| Control::remove_service(control, Request::new(request)).now_or_never())
     }
 
-    /// The store commits at once, so that no call has to wait.
-    pub(super) fn asked<T>(
+    /// Calls the control API. The store commits at once, so no call has to wait.
+    pub(super) fn call_control<T>(
         &mut self,
         call: impl FnOnce(&ControlService) -> Option<Result<T, Status>>,
     ) -> Result<(), Status> {
-        let answer = call(&self.control).unwrap_or_else(|| Err(Status::internal("the control API waits")));
+        let result = call(&self.control).unwrap_or_else(|| Err(Status::internal("the control API waits")));
         self.view = self.store.view();
-        answer.map(drop)
+        result.map(drop)
     }
 
-    /// One round of everything, and a second.
+    /// Runs the reconcilers and the nodes once, and advances the clock by a second.
     pub fn tick(&mut self) {
         self.brains();
         self.nodes_act();
@@ -403,37 +404,48 @@ impl World {
         self.pass(SECOND);
     }
 
-    /// So many rounds.
+    /// Runs `count` ticks.
     pub fn ticks(&mut self, count: usize) {
         (0..count).for_each(|_| self.tick());
     }
 
     /// Every reconciler decides once, and its decision is committed.
     pub fn brains(&mut self) {
-        let mut brains = std::mem::take(&mut self.brains);
-        for (brain, new) in brains.all().into_iter().zip(Brains::since(self.leads_since_ns).all()) {
-            self.decide(brain, new);
+        let mut reconcilers = std::mem::take(&mut self.reconcilers);
+        for (reconciler, new) in reconcilers.all().into_iter().zip(Brains::since(self.leader_since_ns).all()) {
+            self.decide(reconciler, new);
         }
-        self.brains = brains;
+        self.reconcilers = reconcilers;
     }
 
     /// Cached state must not matter: a new reconciler, as on a new leader, has to decide the same.
-    fn decide(&mut self, brain: &mut dyn Reconciler, new: &mut dyn Reconciler) {
-        let (now_ns, chance) = (self.now_ns(), self.chance.clone());
-        let before = chance.with(|source| source.clone());
-        let new = new.decide(&self.view, now_ns, &mut || chance.id());
-        chance.with(|source| *source = before);
-        let decision = brain.decide(&self.view, now_ns, &mut || chance.id());
-        assert_eq!(decision.changes, new.changes, "what the {} remembers matters", brain.name());
+    fn decide(&mut self, reconciler: &mut dyn Reconciler, new: &mut dyn Reconciler) {
+        let (now_ns, rng) = (self.now_ns(), self.rng.clone());
+        let before = rng.with(|source| source.clone());
+        let new = new.decide(&self.view, now_ns, &mut || rng.id());
+        rng.with(|source| *source = before);
+        let decision = reconciler.decide(&self.view, now_ns, &mut || rng.id());
+        assert_eq!(decision.changes, new.changes, "what the {} remembers matters", reconciler.name());
         let wakes_in_time = new.wake_at.is_none_or(|due| decision.wake_at.is_some_and(|at| at <= due));
-        assert!(wakes_in_time, "the {} forgets to wake: {:?}, not {:?}", brain.name(), decision.wake_at, new.wake_at);
+        assert!(
+            wakes_in_time,
+            "the {} forgets to wake: {:?}, not {:?}",
+            reconciler.name(),
+            decision.wake_at,
+            new.wake_at
+        );
         for unit in decision.changes {
-            assert!(unit.len() <= TRANSACTION_ACTIONS_MAX, "{} decided a unit of {} actions", brain.name(), unit.len());
+            assert!(
+                unit.len() <= TRANSACTION_ACTIONS_MAX,
+                "{} decided a unit of {} actions",
+                reconciler.name(),
+                unit.len()
+            );
             self.commit(unit);
         }
     }
 
-    /// Every reachable node brings each of its tasks on, and removes what is no longer assigned.
+    /// Every reachable node advances each of its tasks, and removes the containers that are no longer assigned.
     fn nodes_act(&mut self) {
         self.machines.values().for_each(Machine::fates_come_true);
         let view = self.view.clone();
@@ -441,7 +453,7 @@ impl World {
         let mut changed = Vec::new();
         for task in view.tasks().values().filter(|task| task.state() >= TaskState::Assigned) {
             let reachable = Some(task.node_id.as_str()).filter(|node| !self.cut_off.contains(*node));
-            let Some(machine) = reachable.and_then(|node| self.machines.get(node)) else { continue };
+            let Some(host) = reachable.and_then(|node| self.machines.get(node)) else { continue };
             match task.spec.single {
                 true => self.single.insert(task.id.clone()),
                 false => self.single.remove(&task.id),
@@ -451,18 +463,20 @@ impl World {
                 changed.extend(apply_report(task, &report, now));
                 continue;
             }
-            let mut known = Task::clone(task);
+            let mut local_task = Task::clone(task);
             if self.let_go.contains(&task.id) {
-                known.desired_state = known.desired_state.max(TaskState::Shutdown);
+                local_task.desired_state = local_task.desired_state.max(TaskState::Shutdown);
             }
-            let knows = TaskStatus { single_since: task.single_since, ..task.status.clone() };
-            if let Some(status) = act(machine, known, now).or(Some(knows).filter(|knows| *knows != task.status)) {
+            let acknowledged = TaskStatus { single_since: task.single_since, ..task.status.clone() };
+            if let Some(status) =
+                act(host, local_task, now).or(Some(acknowledged).filter(|acknowledged| *acknowledged != task.status))
+            {
                 changed.extend(apply_report(task, &status.into(), now));
             }
         }
-        for (_, machine) in self.machines.iter().filter(|(node, _)| !self.cut_off.contains(*node)) {
-            let containers = machine.containers().into_keys();
-            containers.filter(|task| !view.tasks().contains_key(task)).for_each(|task| machine.remove(&task));
+        for (_, host) in self.machines.iter().filter(|(node, _)| !self.cut_off.contains(*node)) {
+            let containers = host.containers().into_keys();
+            containers.filter(|task| !view.tasks().contains_key(task)).for_each(|task| host.remove(&task));
         }
         for task in changed {
             self.commit(vec![update(task)]);
@@ -470,29 +484,32 @@ impl World {
         self.lonely_nodes_act(&view);
     }
 
-    /// A node that was not heard of for too long stops what may run only once.
+    /// A node that has had no contact with the managers for too long stops its `--single` tasks.
     fn lonely_nodes_act(&mut self, view: &View) {
-        let (now, alone) = (self.now_ns(), nanoseconds(Timing::default().self_fence_timeout()));
-        for (node, machine) in &self.machines {
+        let (now, fence_timeout) = (self.now_ns(), nanoseconds(Timing::default().self_fence_timeout()));
+        for (node, host) in &self.machines {
             let is_alone = self.cut_off.contains(node) || !view.nodes().contains_key(node.as_str());
-            let heard = self.heard_ns.entry(node.clone()).or_insert(now);
+            let last_contact = self.last_contact_ns.entry(node.clone()).or_insert(now);
             if !is_alone {
-                *heard = now;
-            } else if now - *heard >= alone {
-                for task in machine.running().into_iter().filter(|task| self.single.contains(task)) {
-                    machine.stop(&task);
+                *last_contact = now;
+            } else if now - *last_contact >= fence_timeout {
+                for task in host.running().into_iter().filter(|task| self.single.contains(task)) {
+                    host.stop(&task);
                     self.let_go.insert(task);
                 }
             }
         }
     }
 
-    /// What must hold at every moment.
+    /// Asserts the invariants that must always hold.
     pub fn check(&mut self) {
         let mut addresses = BTreeSet::new();
-        let mut unique = |network: &str, address: &str, who: &str| {
+        let mut unique = |network: &str, address: &str, owner: &str| {
             if !address.is_empty() {
-                assert!(addresses.insert((network.to_owned(), address.to_owned())), "{address} twice, also for {who}");
+                assert!(
+                    addresses.insert((network.to_owned(), address.to_owned())),
+                    "{address} twice, also for {owner}"
+                );
             }
         };
         for node in self.view.nodes().values() {
@@ -506,37 +523,37 @@ impl World {
             }
         }
         let running = self.running();
-        let mut places: BTreeMap<(String, TaskSlot), String> = BTreeMap::new();
+        let mut slots: BTreeMap<(String, TaskSlot), String> = BTreeMap::new();
         for task in self.view.tasks().values() {
             if task.state() <= TaskState::Running {
                 task.networks.iter().for_each(|n| unique(&n.network_id, &n.address, &task.id));
             }
             let last = self.last_states.insert(task.id.to_string(), task.state());
             assert!(last.is_none_or(|last| last <= task.state()), "{} went back from {last:?}", task.id);
-            let answers = running.contains_key(task.id.as_str()) && !self.cut_off.contains(task.node_id.as_str());
-            if answers
-                && let Some(other) = places.insert((task.service_id.to_string(), task.task_slot()), task.id.to_string())
+            let is_serving = running.contains_key(task.id.as_str()) && !self.cut_off.contains(task.node_id.as_str());
+            if is_serving
+                && let Some(other) = slots.insert((task.service_id.to_string(), task.task_slot()), task.id.to_string())
             {
                 self.doubles.push((other, task.id.to_string()));
             }
         }
     }
 
-    /// What really runs: task to node.
+    /// Maps each task whose container is actually running to its node.
     pub fn running(&self) -> BTreeMap<String, String> {
-        let on = |(node, machine): (&String, &Machine)| {
-            machine.running().into_iter().map(|task| (task.to_string(), node.clone())).collect::<Vec<_>>()
+        let tasks_on = |(node, host): (&String, &Machine)| {
+            host.running().into_iter().map(|task| (task.to_string(), node.clone())).collect::<Vec<_>>()
         };
-        self.machines.iter().flat_map(on).collect()
+        self.machines.iter().flat_map(tasks_on).collect()
     }
 
-    /// Tasks of the service that run and are meant to.
+    /// The service's tasks whose current and desired states are both running.
     pub fn up(&self, service: &str) -> Vec<&Task> {
         let running = |task: &&Task| task.state() == TaskState::Running && task.desired_state == TaskState::Running;
         self.view.tasks_of_service(service).map(AsRef::as_ref).filter(running).collect()
     }
 
-    /// How many tasks are wanted and do not run yet.
+    /// The number of tasks that should run but do not yet.
     pub fn waiting(&self) -> usize {
         self.view.tasks().values().filter(|task| task.is_desired_to_run() && !task.is_running_as_desired()).count()
     }
@@ -556,30 +573,30 @@ impl World {
     }
 }
 
-/// What the worker does with a task in one round: until it has to wait for the managers or its container.
-pub(super) fn act(machine: &Machine, mut task: Task, now_ns: i64) -> Option<TaskStatus> {
+/// Advances a task as the worker would in one tick, until it has to wait for the managers or its container.
+pub(super) fn act(host: &Machine, mut task: Task, now_ns: i64) -> Option<TaskStatus> {
     let before = task.state();
     for _ in 0..STEPS_MAX {
-        let observed = machine.observe(&task.id);
+        let observed = host.observe(&task.id);
         let reach = |task: &Task, state, message: &str, err: String| {
-            advanced_task_status(task, &machine.observe(&task.id), state, message, err, now_ns)
+            advanced_task_status(task, &host.observe(&task.id), state, message, err, now_ns)
         };
         let reached = match decide_next_action(&task, &observed, true, now_ns) {
             Action::Advance(status) => Some(status),
-            Action::Prepare => match machine.prepare(&task.id, &task.spec.container.image) {
+            Action::Prepare => match host.prepare(&task.id, &task.spec.container.image) {
                 Ok(()) => reach(&task, TaskState::Ready, "prepared", String::new()),
                 Err(error) => reach(&task, TaskState::Rejected, "preparing", error.to_string()),
             },
-            Action::Start => match machine.start(&task.id) {
+            Action::Start => match host.start(&task.id) {
                 Ok(()) => continue,
                 Err(error) => reach(&task, TaskState::Failed, "starting", error.to_string()),
             },
             Action::Stop { .. } => {
-                machine.stop(&task.id);
+                host.stop(&task.id);
                 continue;
             }
             Action::StopUnhealthy => {
-                machine.stop(&task.id);
+                host.stop(&task.id);
                 reach(&task, TaskState::Failed, "unhealthy", "task: unhealthy container".into())
             }
             Action::Wait => status_with_started_container(&task, &observed),

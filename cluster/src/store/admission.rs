@@ -50,8 +50,8 @@ impl View {
             return AdmissionState::Admitted;
         }
         if service.is_one_time_job() {
-            let has_begun = self.admitted_tasks(service).any(|task| task.job_iteration == service.job_iteration());
-            return if has_begun { AdmissionState::Admitted } else { AdmissionState::Never };
+            let has_started = self.admitted_tasks(service).any(|task| task.job_iteration == service.job_iteration());
+            return if has_started { AdmissionState::Admitted } else { AdmissionState::Never };
         }
         if !self.was_ever_admitted(service) {
             return AdmissionState::Never;

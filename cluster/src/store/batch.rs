@@ -49,7 +49,7 @@ mod tests {
     use crate::store::remove;
 
     #[test]
-    fn units_are_packed_but_never_split() {
+    fn transaction_batching_never_splits_an_atomic_unit() {
         let unit = |n: usize| vec![remove(ObjectKind::Task, "t"); n];
         let sizes = |units: Vec<_>, limit| {
             batch_into_transactions(units, limit).iter().map(|p| p.actions.len()).collect::<Vec<_>>()

@@ -15,7 +15,7 @@ use crate::model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
 pub(crate) struct ChangeLog<K> {
     steps: OrdMap<u64, Arc<[K]>>,
     /// Total number of keys across all retained versions.
-    kept: usize,
+    key_count: usize,
     /// Changes up to this version are unknown.
     forgotten: u64,
 }
@@ -23,21 +23,21 @@ pub(crate) struct ChangeLog<K> {
 impl<K> ChangeLog<K> {
     /// Creates a log that records changes after `version`.
     pub(crate) fn starting_after(version: u64) -> Self {
-        Self { steps: OrdMap::new(), kept: 0, forgotten: version }
+        Self { steps: OrdMap::new(), key_count: 0, forgotten: version }
     }
 
-    /// Records the keys changed in `version`, which must exceed all earlier ones. Drops the oldest beyond `most` keys.
-    pub(crate) fn record_changed_keys(&mut self, version: u64, keys: Vec<K>, most: usize) {
+    /// Records the keys changed in `version`, which must exceed all earlier ones. Drops the oldest beyond `max_keys` keys.
+    pub(crate) fn record_changed_keys(&mut self, version: u64, keys: Vec<K>, max_keys: usize) {
         if keys.is_empty() {
             return;
         }
-        self.kept += keys.len();
+        self.key_count += keys.len();
         self.steps.insert(version, keys.into());
-        while self.kept > most
+        while self.key_count > max_keys
             && let Some((first, count)) = self.steps.get_min().map(|(version, keys)| (*version, keys.len()))
         {
             self.steps.remove(&first);
-            self.kept -= count;
+            self.key_count -= count;
             self.forgotten = first;
         }
     }
@@ -107,7 +107,7 @@ impl ObjectId {
     }
 }
 
-/// The objects that differ, or may, between two views; some are in one of them only.
+/// The objects that may differ between two views, including those that exist in only one.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ChangedObjects {
     /// Whether the cluster object changed.
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_newest_changes_are_known() {
+    fn change_log_retains_only_the_newest_changes() {
         let mut recent = ChangeLog::starting_after(3);
         let since = |recent: &ChangeLog<&'static str>, version| {
             recent.keys_changed_since(version).map(|keys| keys.copied().collect::<Vec<_>>())

@@ -12,15 +12,15 @@ const URGENT_BURST: u32 = 8;
 /// Rate-limited detection of service changes, for code that batches commits but should not keep a user waiting.
 #[derive(Debug, Default)]
 struct UrgencyLimiter {
-    seen: u64,
+    last_version: u64,
     /// The time up to which the rate budget is spent, at one change per [`URGENT_INTERVAL`].
     spent_until: Option<Instant>,
 }
 
 impl UrgencyLimiter {
-    /// Whether something urgent has happened since the last call.
+    /// Whether an urgent service change has occurred since the last call.
     fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
-        let is_new = std::mem::replace(&mut self.seen, view.services_version()) != self.seen;
+        let is_new = std::mem::replace(&mut self.last_version, view.services_version()) != self.last_version;
         let from = self.spent_until.map_or(now, |until| until.max(now));
         let is_urgent = is_new && from < now + URGENT_INTERVAL * URGENT_BURST;
         if is_urgent {
@@ -33,22 +33,22 @@ impl UrgencyLimiter {
 /// Counts the passes that may run without debouncing: a few after an idle period, and after an urgent change.
 #[derive(Debug)]
 pub(crate) struct DebounceBypass {
-    turns: usize,
-    left: usize,
+    max_skips: usize,
+    skips_left: usize,
     urgency: UrgencyLimiter,
 }
 
 impl DebounceBypass {
     /// Allows this many bypasses initially and after each reset.
-    pub(crate) fn new(turns: usize) -> Self {
-        Self { turns, left: turns, urgency: UrgencyLimiter::default() }
+    pub(crate) fn new(max_skips: usize) -> Self {
+        Self { max_skips, skips_left: max_skips, urgency: UrgencyLimiter::default() }
     }
 
     /// Whether a new urgent change has occurred. If so, the bypass count is reset.
     pub(crate) fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
         let arises = self.urgency.poll_urgent_change(view, now);
         if arises {
-            self.left = self.turns;
+            self.skips_left = self.max_skips;
         }
         arises
     }
@@ -56,14 +56,14 @@ impl DebounceBypass {
     /// Whether the next pass may skip debouncing. If so, one bypass is consumed.
     pub(crate) fn try_skip_debounce(&mut self, view: &View, now: Instant, has_paused: bool) -> bool {
         if self.poll_urgent_change(view, now) || has_paused {
-            self.left = self.turns;
+            self.skips_left = self.max_skips;
         }
-        self.left.checked_sub(1).map(|left| self.left = left).is_some()
+        self.skips_left.checked_sub(1).map(|remaining| self.skips_left = remaining).is_some()
     }
 
     /// Discards the remaining bypasses.
     pub(crate) fn discard_remaining_bypasses(&mut self) {
-        self.left = 0;
+        self.skips_left = 0;
     }
 }
 
@@ -75,17 +75,17 @@ mod tests {
     use crate::store::create;
 
     #[test]
-    fn a_change_of_a_service_is_urgent_once_and_a_flood_of_them_seldom() {
-        let (mut view, mut urgency, begun) = (View::default(), UrgencyLimiter::default(), Instant::now());
+    fn service_changes_bypass_debounce_up_to_a_burst_limit() {
+        let (mut view, mut urgency, start) = (View::default(), UrgencyLimiter::default(), Instant::now());
         let mut after = |action: StoreAction, now| {
             let transaction = StoreTransaction { actions: vec![action], ..StoreTransaction::default() };
             view.apply_transaction(&transaction, view.version() + 1).unwrap();
             urgency.poll_urgent_change(&view, now)
         };
         let service = |number: u32| create(Service { id: number.to_string().into(), ..Service::default() });
-        assert!(after(service(0), begun));
-        assert!(!after(create(Task { id: "t".into(), ..Task::default() }), begun));
-        assert_eq!((1..100).filter(|number| after(service(*number), begun)).count(), URGENT_BURST as usize - 1);
-        assert_eq!((100..200).filter(|number| after(service(*number), begun + URGENT_INTERVAL)).count(), 1);
+        assert!(after(service(0), start));
+        assert!(!after(create(Task { id: "t".into(), ..Task::default() }), start));
+        assert_eq!((1..100).filter(|number| after(service(*number), start)).count(), URGENT_BURST as usize - 1);
+        assert_eq!((100..200).filter(|number| after(service(*number), start + URGENT_INTERVAL)).count(), 1);
     }
 }

@@ -81,9 +81,9 @@ pub(super) fn event_for_change(
     now: Option<&EventSubject>,
     time_ns: i64,
 ) -> Option<SwarmEvent> {
-    let is_news = match (before, now) {
+    let is_significant = match (before, now) {
         (Some(before), Some(now)) => now.is_significant_change(before),
-        // A task that has ended is forgotten some time.
+        // Removing an ended task is only cleanup, so it causes no event.
         (Some(EventSubject::Task(_)), None) | (None, None) => false,
         (Some(_), None) | (None, Some(_)) => true,
     };
@@ -103,7 +103,7 @@ pub(super) fn event_for_change(
             return None;
         }
     };
-    is_news.then(|| {
+    is_significant.then(|| {
         let (before, now) = (before.map(EventSubject::event_attributes), now.map(EventSubject::event_attributes));
         SwarmEvent { id, time_ns, before, now, converged_after_ns: None }
     })
@@ -190,7 +190,7 @@ mod tests {
     use crate::model::{Autoscale, AutoscaleStatus, JobStatus, ServiceSpec, TaskStatus};
     use crate::store::{create, remove, update};
 
-    /// What is told of each transaction: the names of the objects before and after it.
+    /// A store that returns each transaction's events, as the objects' names before and after it.
     #[derive(Default)]
     struct Swarm(View);
 
@@ -200,9 +200,9 @@ mod tests {
             let transaction = StoreTransaction { actions, time_ns: 7, ..StoreTransaction::default() };
             self.0.apply_transaction(&transaction, version + 1).unwrap();
             let tables = [self.0.events(), self.0.task_events()];
-            let told = tables.into_iter().flat_map(|table| table.keys_changed_since(version).unwrap());
+            let events = tables.into_iter().flat_map(|table| table.keys_changed_since(version).unwrap());
             let name = |facts: &Option<ObjectFacts>| facts.as_ref().map(|facts| facts.name.clone());
-            told.map(|event| (name(&event.before), name(&event.now))).collect()
+            events.map(|event| (name(&event.before), name(&event.now))).collect()
         }
 
         fn service(&self) -> Service {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn events_tell_what_was_done_and_not_what_keeps_the_swarm_going() {
+    fn swarm_events_report_user_changes_but_not_bookkeeping() {
         let mut swarm = Swarm::default();
         let mut spec = ServiceSpec::default();
         spec.annotations.name = "web".into();
@@ -225,8 +225,8 @@ mod tests {
         assert!(swarm.commit(vec![update(counted)]).is_empty());
         let mut scaled = swarm.service();
         scaled.spec.mode = Mode::Replicated(3);
-        let again = Service { allocation_error: "none".into(), ..scaled.clone() };
-        assert_eq!(swarm.commit(vec![update(scaled), update(again)]), said("web", "web"), "once for both");
+        let second_update = Service { allocation_error: "none".into(), ..scaled.clone() };
+        assert_eq!(swarm.commit(vec![update(scaled), update(second_update)]), said("web", "web"), "once for both");
         let leaving = Service { pending_delete: true, ..swarm.service() };
         assert_eq!(swarm.commit(vec![update(leaving)]), said("web", ""));
         assert!(swarm.commit(vec![remove(ObjectKind::Service, "s")]).is_empty());
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_told_of_by_its_states_and_remembered_when_the_events_are_not() {
+    fn task_events_follow_state_changes_and_can_be_reconstructed() {
         let mut swarm = Swarm::default();
         let mut task = Task { id: "t".into(), ..Task::default() };
         task.annotations.name = "web.1.t".into();
@@ -255,14 +255,15 @@ mod tests {
             Object::Task(task) => Some(task.state()),
             _ => None,
         };
-        let past = reconstruct_task_events(&restored.tasks()["t"]);
-        let past: Vec<_> = past.iter().map(|event| (event.time_ns, state(&event.before), state(&event.now))).collect();
+        let history = reconstruct_task_events(&restored.tasks()["t"]);
+        let history: Vec<_> =
+            history.iter().map(|event| (event.time_ns, state(&event.before), state(&event.now))).collect();
         let running = Some(TaskState::Running);
-        assert_eq!(past, [(8, None, running), (9, running, Some(TaskState::Failed))]);
+        assert_eq!(history, [(8, None, running), (9, running, Some(TaskState::Failed))]);
     }
 
     #[test]
-    fn a_service_that_follows_its_load_is_told_of_when_it_gets_more_tasks() {
+    fn autoscaling_emits_event_only_when_replica_count_changes() {
         let mut swarm = Swarm::default();
         let autoscale = Some(Autoscale { min_replicas: 1, max_replicas: 5, ..Autoscale::default() });
         let spec = ServiceSpec { autoscale, mode: Mode::Replicated(1), ..ServiceSpec::default() };

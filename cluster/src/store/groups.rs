@@ -57,7 +57,7 @@ pub(crate) enum NodeGroup {
 impl NodeGroup {
     /// All groups that a node belongs to.
     pub(super) fn groups_of(node: &Arc<Node>) -> Vec<Self> {
-        let has_foreign_vnis = node.description.as_ref().is_some_and(|known| !known.taken_vnis.is_empty());
+        let has_foreign_vnis = node.description.as_ref().is_some_and(|description| !description.taken_vnis.is_empty());
         let groups = [
             (!node.has_registered()).then_some(Self::Unseen),
             (!node.may_take_tasks()).then_some(Self::Unavailable),
@@ -73,7 +73,7 @@ mod tests {
     use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{View, create, remove, update};
 
-    /// How many services are rebalanced and how many nodes unavailable after that, also for who begins with a snapshot.
+    /// Applies `actions`, and returns the numbers of rebalanced services and unavailable nodes. A view restored from a snapshot must agree.
     fn after(view: &mut View, actions: Vec<StoreAction>) -> [usize; 2] {
         view.apply_transaction(&StoreTransaction { actions, ..StoreTransaction::default() }, view.version() + 1)
             .unwrap();
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_follow_their_members() {
+    fn store_group_indexes_track_service_and_node_changes() {
         let mut view = View::default();
         let (service, node) =
             (Service { id: "s".into(), ..Service::default() }, Node { id: "n".into(), ..Node::default() });

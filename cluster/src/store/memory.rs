@@ -16,9 +16,9 @@ pub(crate) struct MemoryStore {
     views: watch::Sender<Arc<View>>,
     clock: Arc<dyn Clock>,
     /// Makes the next transaction time out before it is committed.
-    answers_early: AtomicBool,
+    times_out_next: AtomicBool,
     /// The transaction that timed out and is yet to be committed.
-    on_its_way: Mutex<Option<StoreTransaction>>,
+    in_flight: Mutex<Option<StoreTransaction>>,
     /// Whether writes are limited to the schema version that all managers support.
     heeds_level: AtomicBool,
 }
@@ -35,8 +35,8 @@ impl MemoryStore {
         Self {
             views: watch::Sender::new(Arc::new(view)),
             clock: Arc::new(SystemClock),
-            answers_early: AtomicBool::default(),
-            on_its_way: Mutex::default(),
+            times_out_next: AtomicBool::default(),
+            in_flight: Mutex::default(),
             heeds_level: AtomicBool::default(),
         }
     }
@@ -49,7 +49,7 @@ impl MemoryStore {
     /// Makes the next transaction time out but still commit, before the one that follows it.
     #[cfg(test)]
     pub(crate) fn time_out_next_transaction(&self) {
-        self.answers_early.store(true, Ordering::SeqCst);
+        self.times_out_next.store(true, Ordering::SeqCst);
     }
 
     /// Enforces the cluster object's schema version from now on, as if a manager might run an earlier release.
@@ -107,12 +107,12 @@ impl Store for MemoryStore {
         let heeds_level = self.heeds_level.load(Ordering::SeqCst);
         let transaction = if heeds_level { downgrade_for_managers(&self.view(), transaction)? } else { transaction };
         let transaction = StoreTransaction { time_ns: self.clock.now_ns(), ..transaction };
-        let mut on_its_way = self.on_its_way.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.answers_early.swap(false, Ordering::SeqCst) {
-            *on_its_way = Some(transaction);
+        let mut in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.times_out_next.swap(false, Ordering::SeqCst) {
+            *in_flight = Some(transaction);
             return Err(ProposeError::NoQuorum);
         }
-        if let Some(earlier) = on_its_way.take() {
+        if let Some(earlier) = in_flight.take() {
             // Its caller has already timed out, so the result is ignored.
             let _ = self.commit_transaction(&earlier);
         }

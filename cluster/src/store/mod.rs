@@ -53,19 +53,19 @@ pub(crate) enum ProposeError {
     /// An object was changed or removed since it was read: read again and decide again.
     #[error("update out of sequence")]
     Conflict(#[from] ApplyError),
-    /// This manager does not lead; the leader's address is given when it is known.
+    /// This manager is not the leader. The error has the leader's address if it is known.
     #[error("this manager is not the leader{}", .leader.as_deref().map(|a| format!(" (the leader is at {a})")).unwrap_or_default())]
     NotLeader {
         /// HOST:PORT of the leader.
         leader: Option<String>,
     },
-    /// No majority of managers answered in time. It may be committed later.
+    /// No majority of managers responded in time. The transaction may still be committed later.
     #[error("{}", crate::error::NO_LEADER)]
     NoQuorum,
     /// The transaction exceeds the size limit of a log entry.
     #[error("a change of {bytes} bytes is too large for the replicated store")]
     TooLarge {
-        /// Its size, encoded.
+        /// The encoded size of the transaction.
         bytes: usize,
     },
     /// This manager's disk is full. Nothing was written.
@@ -122,7 +122,7 @@ pub(crate) fn update(object: impl Into<object::Object>) -> StoreAction {
     StoreAction { action: Some(store_action::Action::Update(Object::from(object.into()))) }
 }
 
-/// A remove action; removing what is gone is no error.
+/// A remove action. Removing a missing object is not an error.
 pub(crate) fn remove(kind: ObjectKind, id: impl Into<String>) -> StoreAction {
     StoreAction { action: Some(store_action::Action::Remove(ObjectRef { kind: kind.into(), id: id.into() })) }
 }

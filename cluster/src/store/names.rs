@@ -90,10 +90,10 @@ mod tests {
     }
 
     #[test]
-    fn a_name_leads_to_all_that_have_it_now() {
+    fn name_index_returns_all_objects_with_the_current_name() {
         let mut table = NamedTable::<ServiceId, Service>::default();
-        let given = [("b", "web"), ("a", "web"), ("c", "web2"), ("d", "db"), ("d", "db2")];
-        given.into_iter().for_each(|(id, name)| put(&mut table, id, name));
+        let entries = [("b", "web"), ("a", "web"), ("c", "web2"), ("d", "db"), ("d", "db2")];
+        entries.into_iter().for_each(|(id, name)| put(&mut table, id, name));
         let called = |table: &NamedTable<_, Service>, name: &str| {
             table.called(name).map(|service| service.id.to_string()).collect::<Vec<_>>()
         };
@@ -105,7 +105,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn so_it_does_among_many(steps in proptest::collection::vec((0..200_u8, proptest::option::of(0..60_u8)), 0..500)) {
+        fn name_index_matches_full_scan_after_random_changes(steps in proptest::collection::vec((0..200_u8, proptest::option::of(0..60_u8)), 0..500)) {
             let mut table = NamedTable::<ServiceId, Service>::default();
             for (id, name) in steps {
                 match name {

@@ -41,15 +41,15 @@ impl ChangeReader {
             view.objects_changed_since(last.version())?;
         let is_altered = |id: &&NodeId| !is_same_for_tasks(last.nodes().get(*id), view.nodes().get(*id));
         let altered = nodes.iter().filter(is_altered).cloned().collect();
-        let mut news = ViewChanges { cluster, services, nodes, altered, networks, volumes };
+        let mut view_changes = ViewChanges { cluster, services, nodes, altered, networks, volumes };
         for id in &tasks {
-            news.add_task_change(last.tasks().get(id), view.tasks().get(id));
+            view_changes.add_task_change(last.tasks().get(id), view.tasks().get(id));
         }
         for id in &attachments {
             let both = last.attachments().get(id).into_iter().chain(view.attachments().get(id));
-            news.nodes.extend(both.map(|attachment| attachment.node_id.clone()));
+            view_changes.nodes.extend(both.map(|attachment| attachment.node_id.clone()));
         }
-        Some(news)
+        Some(view_changes)
     }
 }
 
@@ -69,11 +69,11 @@ impl ViewChanges {
 
 /// Whether a task uses the same node resources as before. Most task changes are only state transitions.
 fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
-    let is_there = |task: &Task| task.is_on_its_node();
-    let taken = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
-    is_there(before)
-        && is_there(now)
-        && taken(before) == taken(now)
+    let is_on_node = |task: &Task| task.is_on_its_node();
+    let placement = |task: &Task| (task.node_id.clone(), task.preferred_node.clone(), task.is_desired_to_run());
+    is_on_node(before)
+        && is_on_node(now)
+        && placement(before) == placement(now)
         && before.networks == now.networks
         && before.endpoint.ports == now.endpoint.ports
         && before.assigned_resources == now.assigned_resources
@@ -84,8 +84,9 @@ fn uses_same_node_resources(before: &Task, now: &Task) -> bool {
 fn is_same_for_tasks(before: Option<&Arc<Node>>, now: Option<&Arc<Node>>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) => {
-            let of = |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.is_unready());
-            of(before) == of(now)
+            let relevant_fields =
+                |node: &'_ Node| (node.role, node.status.state, node.status.since_ns, node.is_unready());
+            relevant_fields(before) == relevant_fields(now)
                 && before.spec == now.spec
                 && before.description == now.description
                 && before.status.addr == now.status.addr
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_news_are_what_was_touched_since_the_last_view() {
+    fn change_reader_reports_objects_changed_since_last_view() {
         let (mut view, mut reader) = (View::default(), ChangeReader::default());
         let tasks = (0..100).map(|index| create(task(format!("t{index}"))));
         commit(&mut view, tasks.chain([create(Node { id: "a".into(), ..Node::default() })]).collect());
@@ -124,7 +125,7 @@ mod tests {
         let mut got_on = Task::clone(&view.tasks()["t8"]);
         got_on.status.state = TaskState::Assigned;
         commit(&mut view, vec![update(got_on)]);
-        assert_eq!(reader.read_changes(&view, 6).map(|news| news.nodes), Some(nodes.clone()), "it has a node");
+        assert_eq!(reader.read_changes(&view, 6).map(|changes| changes.nodes), Some(nodes.clone()), "it has a node");
         let mut got_on = Task::clone(&view.tasks()["t8"]);
         got_on.status.state = TaskState::Running;
         commit(&mut view, vec![update(got_on)]);

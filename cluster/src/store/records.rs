@@ -91,7 +91,7 @@ mod tests {
     use crate::store::check_actions_fit_level;
 
     #[test]
-    fn records_are_versioned_listed_by_kind_and_kept_in_snapshots() {
+    fn store_records_are_versioned_listed_by_kind_and_snapshotted() {
         let transaction = |actions| StoreTransaction { actions, ..StoreTransaction::default() };
         let mut view = View::default();
         let created = vec![view.put_record("a", BackupRole::default()), view.put_record("b", VolumeData::default())];

@@ -34,7 +34,7 @@ impl View {
         rest.map_while(|(id, record)| id.strip_prefix(&start).zip(T::from_record(record))).collect()
     }
 
-    /// Oldest first.
+    /// The stack's releases, oldest first.
     pub(crate) fn releases_of(&self, stack: &str) -> Vec<&Release> {
         self.records_under(&format!("{stack}/")).into_iter().map(|(_, release)| release).collect()
     }
@@ -74,7 +74,12 @@ impl View {
         let configs = self.records::<Release>().flat_map(|(_, release)| &release.blobs).filter(|it| !it.is_secret);
         let recent = self.active_and_restorable_releases().flat_map(|release| &release.blobs);
         let needed = self.latest_releases().flat_map(|release| &release.needed_blobs);
-        configs.chain(recent).chain(needed).filter(|blob| blob.id == blob_id).map(|blob| blob.version).collect()
+        configs
+            .chain(recent)
+            .chain(needed)
+            .filter(|reference| reference.id == blob_id)
+            .map(|reference| reference.version)
+            .collect()
     }
 
     /// Why a release does not let a new service start. After the release has ended, a change by hand lifts the hold.
@@ -99,8 +104,8 @@ impl View {
             return Vec::new();
         }
         let mounts = service.spec.task.container.mounts.iter();
-        let named = mounts.filter(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
-        let actions = named.unique_by(|mount| &mount.source).filter_map(|mount| {
+        let named_volumes = mounts.filter(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
+        let actions = named_volumes.unique_by(|mount| &mount.source).filter_map(|mount| {
             let key = format!("{EXTERNAL_VOLUME_PREFIX}{}", mount.source);
             let is_external = mount.volume_labels.get(STACK_LABEL) != stack;
             match self.record::<ReleaseData>(&key) {

@@ -19,35 +19,35 @@ const RETAINED_MIN: usize = 500;
 #[derive(Debug, Clone, Default)]
 pub(super) struct CompletedRequests {
     /// Responses by request ID; never iterated. A hash map, because random IDs would cause cache misses in a tree.
-    answers: HashMap<Arc<str>, Arc<str>>,
+    responses: HashMap<Arc<str>, Arc<str>>,
     by_version: OrdMap<(u64, Arc<str>), i64>,
 }
 
 impl CompletedRequests {
     /// The cached response to a request, if it was executed.
     pub(super) fn cached_response(&self, id: &str) -> Option<&str> {
-        self.answers.get(id).map(AsRef::as_ref)
+        self.responses.get(id).map(AsRef::as_ref)
     }
 
     /// Records a transaction applied as `version` and evicts old entries.
     pub(super) fn record_transaction(&mut self, transaction: &StoreTransaction, version: u64) {
-        let StoreTransaction { request_id, answer, also, time_ns, .. } = transaction;
+        let StoreTransaction { request_id, answer: response, also, time_ns, .. } = transaction;
         let also = also.iter().map(|done| (&done.id, &done.answer));
-        for (id, answer) in std::iter::once((request_id, answer)).chain(also).filter(|(id, _)| !id.is_empty()) {
-            self.insert_response(id, answer, version, *time_ns);
+        for (id, response) in std::iter::once((request_id, response)).chain(also).filter(|(id, _)| !id.is_empty()) {
+            self.insert_response(id, response, version, *time_ns);
         }
         while let Some((oldest, done_ns)) = self.by_version.get_min().map(|(done, done_ns)| (done.clone(), *done_ns))
             && (self.by_version.len() > RETAINED_MAX
                 || self.by_version.len() > RETAINED_MIN && done_ns.saturating_add(RETENTION_NS) < *time_ns)
         {
             self.by_version.remove(&oldest);
-            self.answers.remove(&oldest.1);
+            self.responses.remove(&oldest.1);
         }
     }
 
-    fn insert_response(&mut self, id: &str, answer: &str, version: u64, time_ns: i64) {
+    fn insert_response(&mut self, id: &str, response: &str, version: u64, time_ns: i64) {
         let id: Arc<str> = id.into();
-        self.answers.insert(id.clone(), answer.into());
+        self.responses.insert(id.clone(), response.into());
         self.by_version.insert((version, id), time_ns);
     }
 
@@ -75,24 +75,24 @@ mod tests {
     use super::*;
 
     fn request(number: u64, time_ns: i64) -> StoreTransaction {
-        let (request_id, answer) = (format!("r{number}"), format!("a{number}"));
-        StoreTransaction { request_id, answer, time_ns, ..StoreTransaction::default() }
+        let (request_id, response) = (format!("r{number}"), format!("a{number}"));
+        StoreTransaction { request_id, answer: response, time_ns, ..StoreTransaction::default() }
     }
 
     #[test]
-    fn so_many_are_remembered_for_so_long_and_survive_being_written() {
+    fn idempotency_cache_is_bounded_by_count_and_age_and_survives_snapshot() {
         let mut requests = CompletedRequests::default();
         for number in 0..4005 {
             requests.record_transaction(&request(number, 5), number * 2);
         }
-        for known in [&requests, &CompletedRequests::from_snapshot(&requests.to_snapshot())] {
-            assert_eq!((known.cached_response("r4"), known.cached_response("r5")), (None, Some("a5")));
-            assert_eq!(known.cached_response("r4004"), Some("a4004"));
-            assert_eq!(known.to_snapshot().len(), RETAINED_MAX);
+        for cache in [&requests, &CompletedRequests::from_snapshot(&requests.to_snapshot())] {
+            assert_eq!((cache.cached_response("r4"), cache.cached_response("r5")), (None, Some("a5")));
+            assert_eq!(cache.cached_response("r4004"), Some("a4004"));
+            assert_eq!(cache.to_snapshot().len(), RETAINED_MAX);
         }
         let later = StoreTransaction { time_ns: 6 + RETENTION_NS, ..StoreTransaction::default() };
         requests.record_transaction(&later, 9000);
-        assert_eq!((requests.to_snapshot().len(), requests.answers.len()), (RETAINED_MIN, RETAINED_MIN));
+        assert_eq!((requests.to_snapshot().len(), requests.responses.len()), (RETAINED_MIN, RETAINED_MIN));
         assert_eq!(
             requests.cached_response("r4004"),
             Some("a4004"),

@@ -74,7 +74,7 @@ impl Message {
      remove those that are gone (node rm)"
 )]
 pub(crate) struct UnsupportedByManagers {
-    /// MESSAGE.FIELD of the protocol.
+    /// The protobuf field, as `MESSAGE.FIELD`.
     part: String,
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Re
 /// restart policy are excluded, since agents do not need them.
 pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>> {
     let spec = TaskSpec { restart: None, placement: Placement::default(), ..spec.clone() };
-    // Agents knew the field before they had a use for it.
+    // Older agents decode `driver_opts` but ignore it.
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
@@ -133,14 +133,14 @@ pub(crate) fn downgrade_for_managers(
     if level >= LEVEL {
         return Ok(transaction);
     }
-    let mut known = downgrade_to_level(&transaction, level)?;
-    known.actions.retain(|action| match &action.action {
+    let mut downgraded = downgrade_to_level(&transaction, level)?;
+    downgraded.actions.retain(|action| match &action.action {
         Some(store_action::Action::Update(Object { object: Some(new), .. })) => {
             ObjectId::from_action(action).and_then(|id| view.object_as_proto(&id)).is_none_or(|stored| stored != *new)
         }
         _ => true,
     });
-    Ok(known)
+    Ok(downgraded)
 }
 
 fn written_object(action: &StoreAction) -> Option<&object::Object> {
@@ -151,21 +151,21 @@ fn written_object(action: &StoreAction) -> Option<&object::Object> {
 }
 
 fn downgrade_to_level(transaction: &StoreTransaction, level: u32) -> Result<StoreTransaction, UnsupportedByManagers> {
-    let mut known = Vec::new();
-    copy_known_fields(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut known)?;
-    // It was encoded a moment ago.
-    Ok(StoreTransaction::decode(known.as_slice()).unwrap_or_default())
+    let mut downgraded = Vec::new();
+    copy_known_fields(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut downgraded)?;
+    // Decoding cannot fail: the bytes were just encoded.
+    Ok(StoreTransaction::decode(downgraded.as_slice()).unwrap_or_default())
 }
 
-/// Copies the fields of an encoded `message` that `level` has.
+/// Copies those fields of an encoded `message` that exist at schema `level`.
 fn copy_known_fields(
     message: &Message,
     mut bytes: &[u8],
     level: u32,
-    known: &mut Vec<u8>,
+    output: &mut Vec<u8>,
 ) -> Result<(), UnsupportedByManagers> {
     while !bytes.is_empty() {
-        let begin = bytes;
+        let field_start = bytes;
         let Ok((number, wire_type)) = decode_key(&mut bytes) else { return Ok(()) };
         let mut value = bytes;
         if skip_field(wire_type, number, &mut bytes, DecodeContext::default()).is_err() {
@@ -180,16 +180,16 @@ fn copy_known_fields(
             return Err(UnsupportedByManagers { part });
         }
         match field.kind {
-            Kind::Message(place) => {
-                // Its length comes first.
+            Kind::Message(index) => {
+                // Skip the nested message's length prefix.
                 let _ = decode_varint(&mut value);
                 let mut inner = Vec::new();
-                copy_known_fields(&MESSAGES[place], &value[..value.len() - bytes.len()], level, &mut inner)?;
-                encode_key(number, WireType::LengthDelimited, known);
-                encode_varint(inner.len() as u64, known);
-                known.extend(inner);
+                copy_known_fields(&MESSAGES[index], &value[..value.len() - bytes.len()], level, &mut inner)?;
+                encode_key(number, WireType::LengthDelimited, output);
+                encode_varint(inner.len() as u64, output);
+                output.extend(inner);
             }
-            _ => known.extend(&begin[..begin.len() - bytes.len()]),
+            _ => output.extend(&field_start[..field_start.len() - bytes.len()]),
         }
     }
     Ok(())
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn every_release_that_changed_the_state_has_a_level() {
+    fn every_release_that_changed_store_schema_has_schema_level() {
         let directories = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats")).unwrap();
         let wires = directories.flatten().map(|entry| entry.path().join("wire")).filter(|path| path.exists());
         // The protocol only grows, so two versions of the state are the same if they have equally many fields and enum values.
@@ -262,16 +262,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spared_exists() {
-        let has = |part: &&str| {
+    fn omittable_fields_exist_in_store_schema() {
+        let exists = |part: &&str| {
             MESSAGES.iter().any(|message| message.fields.iter().any(|f| message.qualified_name(f) == **part))
         };
-        assert_eq!(OMITTABLE_FIELDS.iter().find(|part| !has(part)), None);
+        assert_eq!(OMITTABLE_FIELDS.iter().find(|part| !exists(part)), None);
     }
 
     #[test]
-    fn nobody_is_given_what_one_manager_does_not_know() {
-        let task = |made_at_version| Task { id: "t".into(), slot: 3, made_at_version, ..Task::default() };
+    fn fields_above_schema_level_are_dropped_or_rejected() {
+        let task = |version| Task { id: "t".into(), slot: 3, made_at_version: version, ..Task::default() };
         let new = transaction(create(task(5)));
         assert_eq!(downgrade_for_managers(&view(LEVEL), new.clone()), Ok(new.clone()));
         let expected = StoreTransaction { request_id: String::new(), ..transaction(create(task(0))) };
@@ -295,13 +295,13 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_field_of_its_own_waits_too() {
+    fn feature_is_rejected_below_its_minimum_schema_level() {
         assert_eq!(require_min_schema_level(&view(1), 1, "this"), Ok(()));
         assert_eq!(require_min_schema_level(&view(0), 1, "this"), Err(UnsupportedByManagers { part: "this".into() }));
     }
 
     #[test]
-    fn what_an_older_agent_would_leave_out_of_a_task_is_known() {
+    fn task_fields_unsupported_by_older_agents_are_detected() {
         let by_the_first = |spec: &TaskSpec| unsupported_field_per_level(spec).swap_remove(0);
         let mut spec = TaskSpec::default();
         spec.placement.affinities.push(Affinity::default());
@@ -311,17 +311,17 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_to_nothing_is_not_written() {
+    fn update_that_is_noop_after_schema_downgrade_is_dropped() {
         let authority = Some(NodeAuthority { signer: "d".into(), ..NodeAuthority::default() });
         let node = Node::clone(&view(0).nodes()["n"]);
-        let told =
+        let action_count =
             |node: &Node| downgrade_for_managers(&view(0), transaction(update(node.clone()))).unwrap().actions.len();
-        assert_eq!(told(&Node { authority: authority.clone(), ..node.clone() }), 0);
-        assert_eq!(told(&Node { authority, data_path_addr: "10.0.0.1".into(), ..node }), 1);
+        assert_eq!(action_count(&Node { authority: authority.clone(), ..node.clone() }), 0);
+        assert_eq!(action_count(&Node { authority, data_path_addr: "10.0.0.1".into(), ..node }), 1);
     }
 
     #[test]
-    fn the_level_is_raised_by_what_is_of_the_next() {
+    fn transaction_raising_schema_level_is_not_downgraded() {
         let raised = transaction(update(Cluster { level: LEVEL, ..Cluster::clone(view(0).cluster().unwrap()) }));
         assert_eq!(downgrade_for_managers(&view(0), raised.clone()), Ok(raised));
     }

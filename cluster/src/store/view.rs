@@ -92,7 +92,7 @@ pub(crate) struct View {
     pub(super) route_certificates: Table<String, RouteCertificate>,
     pub(super) route_authorities: Table<String, RouteAuthority>,
     pub(super) records: Table<String, Record>,
-    blobs: NamedTable<BlobId, Blob>,
+    secrets_and_configs: NamedTable<BlobId, Blob>,
     requests: CompletedRequests,
     recent: ChangeLog<ObjectId>,
     events: ChangeLog<SwarmEvent>,
@@ -118,7 +118,7 @@ impl View {
         self.base + index
     }
 
-    /// From here on versions are greater than `base`.
+    /// Ensures that all later versions are greater than `base`.
     pub(crate) fn raise_version_base(&mut self, base: u64) {
         self.base = self.base.max(base);
     }
@@ -143,7 +143,7 @@ impl View {
         self.services_version
     }
 
-    /// The services of that name, those that are being removed included.
+    /// The services with this name, including those being removed.
     pub(crate) fn services_named<'a, 'n>(
         &'a self,
         name: &'n str,
@@ -161,7 +161,7 @@ impl View {
         self.networks.objects_by_id()
     }
 
-    /// The networks of that name, those that are being removed included.
+    /// The networks with this name, including those being removed.
     pub(crate) fn networks_named<'a, 'n>(
         &'a self,
         name: &'n str,
@@ -176,12 +176,12 @@ impl View {
 
     /// All secrets and configs, by id.
     pub(crate) fn blobs(&self) -> &Table<BlobId, Blob> {
-        self.blobs.objects_by_id()
+        self.secrets_and_configs.objects_by_id()
     }
 
     /// The secrets and configs of that name.
     pub(crate) fn blobs_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
-        self.blobs.called(name)
+        self.secrets_and_configs.called(name)
     }
 
     /// The services of a group, in the order of their ids.
@@ -279,7 +279,7 @@ impl View {
         let before: BTreeMap<&ObjectId, Option<EventSubject>> =
             changed.iter().map(|id| (id, EventSubject::find_in_view(self, id))).collect();
         self.apply_actions(&transaction.actions, version, transaction.time_ns);
-        let told = before.into_iter().filter_map(|(id, before)| {
+        let new_events = before.into_iter().filter_map(|(id, before)| {
             events::event_for_change(
                 id,
                 before.as_ref(),
@@ -287,9 +287,9 @@ impl View {
                 transaction.time_ns,
             )
         });
-        let (of_tasks, others) = told.partition(events::is_task_event);
+        let (task_events, others) = new_events.partition(events::is_task_event);
         self.events.record_changed_keys(version, others, EVENTS_MAX);
-        self.task_events.record_changed_keys(version, of_tasks, EVENTS_MAX);
+        self.task_events.record_changed_keys(version, task_events, EVENTS_MAX);
         if changed.iter().any(|id| matches!(id, ObjectId::Service(_))) {
             self.services_version = version;
         }
@@ -319,7 +319,7 @@ impl View {
         }
     }
 
-    /// Marks that the entry at `version` was seen, though it changed nothing.
+    /// Records that the entry at `version` was processed, although it changed nothing.
     pub(crate) fn advance_version(&mut self, version: u64) {
         self.version = self.version.max(version);
     }
@@ -340,7 +340,7 @@ impl View {
             .chain(all(&self.route_certificates))
             .chain(all(&self.route_authorities))
             .chain(self.records.values().map(|record| Record::clone(record).into()))
-            .chain(all(self.blobs.objects_by_id()));
+            .chain(all(self.secrets_and_configs.objects_by_id()));
         StoreSnapshot {
             objects: objects.collect(),
             version: self.version,
@@ -383,7 +383,7 @@ impl View {
             ObjectId::RouteCertificate(id) => to_proto(&self.route_certificates, id),
             ObjectId::RouteAuthority(id) => to_proto(&self.route_authorities, id),
             ObjectId::Record(_) => None,
-            ObjectId::Blob(id) => to_proto(self.blobs.objects_by_id(), id),
+            ObjectId::Blob(id) => to_proto(self.secrets_and_configs.objects_by_id(), id),
         }
     }
 
@@ -396,7 +396,7 @@ impl View {
             ObjectKind::Task => self.tasks.get(id).map(|found| found.meta.version),
             ObjectKind::Network => self.networks.objects_by_id().get(id).map(|found| found.meta.version),
             ObjectKind::Attachment => self.attachments.get(id).map(|found| found.meta.version),
-            ObjectKind::Blob => self.blobs.objects_by_id().get(id).map(|found| found.meta.version),
+            ObjectKind::Blob => self.secrets_and_configs.objects_by_id().get(id).map(|found| found.meta.version),
             ObjectKind::VolumeOperation => {
                 self.volume_operations.get(id).map(|found| found.meta.unwrap_or_default().version)
             }
@@ -482,7 +482,7 @@ impl View {
             object::Object::RouteAuthority(o) => put_object(&mut self.route_authorities, o, |o| &o.id),
             object::Object::Blob(o) => {
                 let object = Blob::from(o);
-                self.blobs.upsert(object.id.clone(), object);
+                self.secrets_and_configs.upsert(object.id.clone(), object);
             }
             object::Object::Task(o) => self.insert_task(Task::from(*o)),
         }
@@ -526,7 +526,7 @@ impl View {
             ObjectKind::VolumeOperation => _ = self.volume_operations.remove(id),
             ObjectKind::RouteCertificate => _ = self.route_certificates.remove(id),
             ObjectKind::RouteAuthority => _ = self.route_authorities.remove(id),
-            ObjectKind::Blob => _ = self.blobs.remove(id),
+            ObjectKind::Blob => _ = self.secrets_and_configs.remove(id),
             ObjectKind::Task => {
                 let before = self.tasks.remove(id);
                 self.reindex_task(before.as_ref(), None);
@@ -578,11 +578,11 @@ fn update_index<Owner: Ord + Clone, K: Ord + Clone, V>(
 ) {
     let owned = now.map(&owners).unwrap_or_default();
     if let Some(before) = before {
-        for former in owners(before).iter().filter(|former| !owned.contains(former)) {
-            let Some(objects) = index.get_mut(former) else { continue };
+        for old_owner in owners(before).iter().filter(|old_owner| !owned.contains(old_owner)) {
+            let Some(objects) = index.get_mut(old_owner) else { continue };
             objects.remove(id(before));
             if objects.is_empty() {
-                index.remove(former);
+                index.remove(old_owner);
             }
         }
     }
@@ -649,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_of_an_old_version_changes_nothing() {
+    fn store_rejects_whole_transaction_with_stale_object_version() {
         let mut view = View::default();
         view.apply_transaction(&transaction(vec![create(task("t", ""))]), 1).unwrap();
         let read = (*view.tasks()["t"]).clone();
@@ -666,10 +666,10 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_comes_again_is_not_carried_out_again() {
+    fn store_applies_repeated_request_id_only_once() {
         let request = |id: &str| {
-            let (request_id, answer) = ("r".into(), "made".into());
-            StoreTransaction { request_id, answer, ..transaction(vec![create(task(id, ""))]) }
+            let (request_id, response) = ("r".into(), "made".into());
+            StoreTransaction { request_id, answer: response, ..transaction(vec![create(task(id, ""))]) }
         };
         let mut view = View::default();
         assert_eq!(view.cached_response("r"), None);
@@ -686,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn indexes_follow_the_tasks() {
+    fn store_indexes_track_task_updates_and_removal() {
         let mut view = View::default();
         view.apply_transaction(&transaction(vec![create(task("t", "a"))]), 1).unwrap();
         let mut moved = (*view.tasks()["t"]).clone();
@@ -706,23 +706,24 @@ mod tests {
     }
 
     #[test]
-    fn a_network_knows_the_nodes_that_carry_it() {
+    fn store_indexes_nodes_by_attached_network() {
         let node = |networks: &[&str]| {
-            let on = |network: &&str| NodeAttachment { network_id: (*network).into(), ..NodeAttachment::default() };
-            Node { id: "a".into(), attachments: networks.iter().map(on).collect(), ..Node::default() }
+            let attachment =
+                |network: &&str| NodeAttachment { network_id: (*network).into(), ..NodeAttachment::default() };
+            Node { id: "a".into(), attachments: networks.iter().map(attachment).collect(), ..Node::default() }
         };
         let mut view = View::default();
         view.apply_transaction(&transaction(vec![create(node(&["m", "n"]))]), 1).unwrap();
-        let mut left = node(&["n"]);
-        left.meta = view.nodes()["a"].meta;
-        view.apply_transaction(&transaction(vec![update(left)]), 2).unwrap();
+        let mut detached = node(&["n"]);
+        detached.meta = view.nodes()["a"].meta;
+        view.apply_transaction(&transaction(vec![update(detached)]), 2).unwrap();
         assert_eq!((view.nodes_of_network("m").count(), view.nodes_of_network("n").count()), (0, 1));
         view.apply_transaction(&transaction(vec![remove(ObjectKind::Node, "a")]), 3).unwrap();
         assert!(view.nodes_by_network.is_empty());
     }
 
     #[test]
-    fn two_versions_share_what_did_not_change() {
+    fn store_views_share_unchanged_objects() {
         let mut view = View::default();
         let tasks = (0..100).map(|index| create(task(&format!("t{index}"), "a")));
         view.apply_transaction(&transaction(tasks.collect()), 1).unwrap();
@@ -735,7 +736,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_knows_what_changed_since_an_older_one() {
+    fn store_view_lists_objects_changed_since_older_version() {
         let mut view = View::default();
         view.apply_transaction(&transaction(vec![create(task("t", "a")), create(task("u", "a"))]), 1).unwrap();
         let before = view.clone();
@@ -756,7 +757,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_restores_the_view() {
+    fn store_view_round_trips_through_snapshot() {
         let mut view = View::default();
         view.raise_version_base(3);
         view.apply_transaction(&transaction(vec![create(task("t", "a"))]), view.version_at_log_index(1)).unwrap();

@@ -9,7 +9,7 @@ use super::spans::Log;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A swarm whose certificates end after the shortest time there is.
+/// A swarm whose certificates have the minimum validity.
 async fn short_lived(name: &str) -> TestNode {
     with_short_lives(TestNode::start(name)).await
 }
@@ -29,7 +29,7 @@ async fn runs(node: &TestNode, tasks: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_was_off_past_its_certificate_comes_up_and_works() {
+async fn manager_restarted_after_certificate_expiry_recovers() {
     let mut manager = short_lived("m1").await;
     let id = manager.id().await;
     manager.create_service("web", 1).await.unwrap();
@@ -44,7 +44,7 @@ async fn a_manager_that_was_off_past_its_certificate_comes_up_and_works() {
     let info = manager.info().await;
     assert_eq!((info.error.as_str(), info.state()), ("", LocalState::Active));
 
-    // Others can come, too.
+    // New nodes can join, too.
     let (token, _) = manager.tokens().await;
     let worker = TestNode::start("w1");
     worker.clock.forward(HOUR * 50);
@@ -53,7 +53,7 @@ async fn a_manager_that_was_off_past_its_certificate_comes_up_and_works() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_whose_machine_was_asleep_renews_when_it_wakes() {
+async fn manager_renews_expired_certificate_after_host_resumes() {
     let manager = short_lived("m1").await;
     let id = manager.id().await;
     ready(&manager, &id).await;
@@ -61,13 +61,13 @@ async fn a_manager_whose_machine_was_asleep_renews_when_it_wakes() {
     let (token, _) = manager.tokens().await;
     let worker = TestNode::start("w1");
     worker.clock.forward(HOUR * 50);
-    // Until the manager has noticed, it shows the old certificate.
+    // The manager presents its old certificate until it notices the expiry.
     eventually("a node joins", || async { worker.join(&token, &manager).await.ok() }).await;
     ready(&manager, &worker.id().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn managers_that_were_all_off_find_each_other_again() {
+async fn managers_reconnect_after_all_certificates_expired_offline() {
     let mut managers = vec![short_lived("m1").await];
     let (_, token) = managers[0].tokens().await;
     for name in ["m2", "m3"] {
@@ -83,7 +83,7 @@ async fn managers_that_were_all_off_find_each_other_again() {
     eventually("a leader", || async { managers[1].create_service("web", 3).await.ok() }).await;
     runs(&managers[2], 3).await;
 
-    // One that is left alone and was off begins anew by hand.
+    // A sole surviving manager with an expired certificate is recovered manually.
     for manager in &mut managers {
         manager.stop().await.unwrap();
         manager.clock.forward(HOUR * 50);
@@ -96,7 +96,7 @@ async fn managers_that_were_all_off_find_each_other_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_whose_certificate_expired_says_so_and_joins_anew() {
+async fn worker_with_expired_certificate_reports_error_and_can_rejoin() {
     let manager = short_lived("m1").await;
     let (token, _) = manager.tokens().await;
     let mut worker = TestNode::start("w1");
@@ -111,7 +111,7 @@ async fn a_worker_whose_certificate_expired_says_so_and_joins_anew() {
     assert!(info.error.ends_with("leave the swarm and join it again"), "{}", info.error);
     assert_eq!(info.state(), LocalState::Error);
 
-    // Only its token lets it in again, as another node.
+    // The worker can return only with a join token, as a new node.
     worker.leave(false).await.unwrap();
     worker.ended().await.unwrap();
     worker.run();
@@ -123,7 +123,7 @@ async fn a_worker_whose_certificate_expired_says_so_and_joins_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_reaches_no_manager_says_so_until_it_does() {
+async fn worker_reports_missing_manager_session_until_reconnected() {
     let mut manager = short_lived("m1").await;
     let (token, _) = manager.tokens().await;
     let worker = TestNode::start("w1");
@@ -142,7 +142,7 @@ async fn a_node_that_reaches_no_manager_says_so_until_it_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_outlasts_the_certificate_with_which_it_began() {
+async fn agent_session_survives_certificate_renewals() {
     let logs = [Log::default(), Log::default()];
     let manager = with_short_lives(TestNode::start_heard("m1", logs[0].dispatch())).await;
     let worker = TestNode::start_heard("w1", logs[1].dispatch());
@@ -150,10 +150,10 @@ async fn a_session_outlasts_the_certificate_with_which_it_began() {
     ready(&manager, &worker.id().await).await;
     let lost = || logs[1].lines(&["session with the leader lost"]);
     let before = lost();
-    for round in 1..=3 {
+    for renewal in 1..=3 {
         for (node, log) in [&manager, &worker].into_iter().zip(&logs) {
             node.clock.forward(HOUR * 5 / 6);
-            let is_renewed = || async { (log.lines(&["renewed the certificate"]).len() >= round).then_some(()) };
+            let is_renewed = || async { (log.lines(&["renewed the certificate"]).len() >= renewal).then_some(()) };
             eventually("another certificate", is_renewed).await;
         }
     }

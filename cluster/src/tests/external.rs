@@ -27,56 +27,56 @@ use tokio_rustls::TlsAcceptor;
 
 use super::lab::{TestNode, eventually, is_ready};
 
-/// cfssl, as far as managers ask it: `POST /api/v1/cfssl/sign`.
+/// A fake cfssl with the one endpoint that managers use: `POST /api/v1/cfssl/sign`.
 struct Authority {
     root: Arc<RootKey>,
     url: String,
-    asked: Arc<Mutex<Vec<Value>>>,
+    requests: Arc<Mutex<Vec<Value>>>,
     serving: JoinHandle<()>,
 }
 
 impl Authority {
     async fn start() -> Self {
         let root = Arc::new(new_root(SystemTime::now()).unwrap());
-        let asked = Arc::new(Mutex::new(Vec::new()));
+        let received = Arc::new(Mutex::new(Vec::new()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}/api/v1/cfssl/sign", listener.local_addr().unwrap());
-        let (signer, log, tls) = (root.clone(), asked.clone(), tls(&root));
+        let (signer, log, tls) = (root.clone(), received.clone(), tls(&root));
         let serving = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 let Ok(stream) = tls.accept(stream).await else { continue };
-                let answer = service_fn(|request: Request<Incoming>| {
+                let reply = service_fn(|request: Request<Incoming>| {
                     let (signer, log) = (signer.clone(), log.clone());
                     async move {
                         let path = request.uri().path().to_owned();
                         let body = request.into_body().collect().await.unwrap().to_bytes();
-                        let asked: Value = serde_json::from_slice(&body).unwrap();
-                        let certificate = sign(&signer, &asked);
-                        log.lock().unwrap().push(json!({ "path": path, "asked": asked }));
-                        let answer = json!({ "success": true, "result": { "certificate": certificate }, "errors": [] });
-                        Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(answer.to_string()))))
+                        let received: Value = serde_json::from_slice(&body).unwrap();
+                        let certificate = sign(&signer, &received);
+                        log.lock().unwrap().push(json!({ "path": path, "asked": received }));
+                        let reply = json!({ "success": true, "result": { "certificate": certificate }, "errors": [] });
+                        Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(reply.to_string()))))
                     }
                 });
-                // The client ends it as it likes.
-                let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
+                // Ignore errors: the client may close the connection in any way.
+                let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), reply).await;
             }
         });
-        Self { root, url, asked, serving }
+        Self { root, url, requests: received, serving }
     }
 
     fn named(&self) -> ExternalCa {
         ExternalCa { url: self.url.clone(), ca_cert: self.root.cert_pem.clone().into(), ..ExternalCa::default() }
     }
 
-    /// Whether it has the key of this root.
+    /// Whether this CA holds the key of `root`.
     fn has(&self, root: &RootCa) -> bool {
         let certificate = |pem: &[u8]| CertificateDer::from_pem_slice(pem).unwrap();
         certificate(&root.cert_pem) == certificate(self.root.cert_pem.as_bytes())
     }
 
     fn asked_for(&self, field: &str) -> Vec<Value> {
-        self.asked.lock().unwrap().iter().filter_map(|asked| asked.pointer(field).cloned()).collect()
+        self.requests.lock().unwrap().iter().filter_map(|request| request.pointer(field).cloned()).collect()
     }
 }
 
@@ -91,20 +91,20 @@ fn tls(root: &RootKey) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// As cfssl does with a profile that lets `CA` certify other roots.
-fn sign(root: &RootKey, asked: &Value) -> String {
-    let csr = asked["certificate_request"].as_str().unwrap();
-    if asked["profile"] == "CA" {
+/// Signs as cfssl does, with a `CA` profile that may cross-sign other roots.
+fn sign(root: &RootKey, body: &Value) -> String {
+    let csr = body["certificate_request"].as_str().unwrap();
+    if body["profile"] == "CA" {
         let issuer = Issuer::from_ca_cert_pem(&root.cert_pem, KeyPair::from_pem(&root.key_pem).unwrap()).unwrap();
         let mut request = CertificateSigningRequestParams::from_pem(csr).unwrap();
         request.params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         request.params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         return request.signed_by(&issuer).unwrap().pem();
     }
-    let name = &asked["subject"]["names"][0];
+    let name = &body["subject"]["names"][0];
     let role = if name["OU"] == "swarm-manager" { NodeRole::Manager } else { NodeRole::Worker };
     let node = Caller {
-        node_id: asked["subject"]["CN"].as_str().unwrap().into(),
+        node_id: body["subject"]["CN"].as_str().unwrap().into(),
         role,
         cluster_id: name["O"].as_str().unwrap().into(),
         addr: None,
@@ -129,10 +129,10 @@ async fn update(
     Ok(client.update_cluster(request).await?.cluster.unwrap().spec.unwrap())
 }
 
-/// The root is `wanted`'s alone, and every node has a certificate that it has signed.
-async fn gone_over(node: &TestNode, wanted: impl Fn(&RootCa) -> bool) {
+/// Waits until the only root satisfies `is_expected` and has signed every node's certificate.
+async fn gone_over(node: &TestNode, is_expected: impl Fn(&RootCa) -> bool) {
     eventually("every node has followed the new root", || async {
-        let root = root(node).await.filter(|root| root.next().is_none() && wanted(root))?;
+        let root = root(node).await.filter(|root| root.next().is_none() && is_expected(root))?;
         let nodes = node.nodes().await.ok()?;
         let follows = |node: &_| is_ready(node) && node.authority.as_ref() == Some(&root.desired_node_authority());
         nodes.iter().all(follows).then_some(())
@@ -141,21 +141,21 @@ async fn gone_over(node: &TestNode, wanted: impl Fn(&RootCa) -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_external_authority_signs_for_the_nodes_and_gives_way_again() {
+async fn external_ca_signs_node_certificates_until_managers_get_root_key() {
     let (manager, authority, idle) = (TestNode::start("m1"), Authority::start().await, Authority::start().await);
     manager.init().await;
-    let given = || RotateRoot { cert_pem: authority.root.cert_pem.clone().into(), key_pem: Vec::new() };
-    let refused = update(&manager, Vec::new(), Some(given())).await.unwrap_err();
+    let external_root = || RotateRoot { cert_pem: authority.root.cert_pem.clone().into(), key_pem: Vec::new() };
+    let refused = update(&manager, Vec::new(), Some(external_root())).await.unwrap_err();
     assert!(refused.message().contains("no external CA is named that has it"), "{refused}");
-    // It has another key, and is found out before anything has changed.
+    // A CA with the wrong key is detected before anything changes.
     let impostor = ExternalCa { url: idle.url.clone(), ..authority.named() };
-    let refused = update(&manager, vec![impostor], Some(given())).await.unwrap_err();
+    let refused = update(&manager, vec![impostor], Some(external_root())).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unavailable, "{refused}");
 
-    // The first of both does not answer.
-    let nobody = ExternalCa { url: "https://127.0.0.1:1/".into(), ..authority.named() };
-    let named = vec![nobody, authority.named()];
-    assert_eq!(update(&manager, named.clone(), Some(given())).await.unwrap().external_cas, named);
+    // The first of the two CAs does not respond.
+    let offline_ca = ExternalCa { url: "https://127.0.0.1:1/".into(), ..authority.named() };
+    let configured = vec![offline_ca, authority.named()];
+    assert_eq!(update(&manager, configured.clone(), Some(external_root())).await.unwrap().external_cas, configured);
     gone_over(&manager, |root| authority.has(root)).await;
     let (token, _) = manager.tokens().await;
     let worker = TestNode::start("w1");
@@ -165,27 +165,27 @@ async fn an_external_authority_signs_for_the_nodes_and_gives_way_again() {
     let signed = authority.asked_for("/asked/subject/CN");
     assert!(ids.iter().all(|id| signed.iter().any(|name| name == id.as_str())), "{signed:?}");
 
-    // Without it nobody is let in, and nothing is left of who was not.
+    // Without the external CA no node can join, and a failed join leaves nothing behind.
     let refused = update(&manager, Vec::new(), None).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Conflict, "the key is nowhere else: {refused}");
-    let late = TestNode::start("w2");
+    let newcomer = TestNode::start("w2");
     authority.serving.abort();
-    let refused = late.join(&token, &manager).await.unwrap_err();
+    let refused = newcomer.join(&token, &manager).await.unwrap_err();
     assert!(refused.message().contains("no external certificate authority has signed"), "{refused}");
     assert_eq!(manager.nodes().await.unwrap().len(), 2);
 
-    // With the key the managers sign themselves.
-    let key = RotateRoot { key_pem: authority.root.key_pem.clone().into(), ..given() };
+    // Once they have the root key, the managers sign certificates themselves.
+    let key = RotateRoot { key_pem: authority.root.key_pem.clone().into(), ..external_root() };
     update(&manager, Vec::new(), Some(key)).await.unwrap();
-    assert_eq!(late.join(&token, &manager).await.unwrap(), NodeRole::Worker);
+    assert_eq!(newcomer.join(&token, &manager).await.unwrap(), NodeRole::Worker);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_external_authority_certifies_the_root_that_takes_its_place() {
+async fn external_ca_cross_signs_its_replacement_root() {
     let (manager, authority) = (TestNode::start("m1"), Authority::start().await);
     manager.init().await;
-    let given = RotateRoot { cert_pem: authority.root.cert_pem.clone().into(), key_pem: Vec::new() };
-    update(&manager, vec![authority.named()], Some(given)).await.unwrap();
+    let external_root = RotateRoot { cert_pem: authority.root.cert_pem.clone().into(), key_pem: Vec::new() };
+    update(&manager, vec![authority.named()], Some(external_root)).await.unwrap();
     gone_over(&manager, |root| authority.has(root)).await;
     update(&manager, vec![authority.named()], Some(RotateRoot::default())).await.unwrap();
     gone_over(&manager, |root| !authority.has(root)).await;

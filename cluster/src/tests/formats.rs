@@ -12,7 +12,7 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_goes_on_with_the_files_of_the_first_release() {
+async fn manager_starts_from_state_files_of_first_release() {
     let mut node = TestNode::start("fixture");
     node.stop().await.unwrap();
     let (from, to) = (fixture("first"), node.root().join("swarm"));
@@ -21,7 +21,7 @@ async fn a_manager_goes_on_with_the_files_of_the_first_release() {
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
         std::fs::copy(file, target).unwrap();
     }
-    // Tests of several builds may run at the same time.
+    // Replace the fixture's address: tests of several builds may run concurrently.
     let state = std::fs::read_to_string(to.join("state.json")).unwrap();
     std::fs::write(to.join("state.json"), state.replace("127.77.77.77:2377", &node.addr)).unwrap();
     node.run();
@@ -38,20 +38,20 @@ async fn a_manager_goes_on_with_the_files_of_the_first_release() {
     node.create_service("new", 1).await.unwrap();
 }
 
-/// Every field, value and call with all that counts on the wire.
+/// Every field, enum value and RPC, with the properties that matter on the wire.
 fn protocol(directory: &Path) -> BTreeMap<String, String> {
     let compiled = protox::compile(files(directory), [directory]).unwrap();
-    let mut known = BTreeMap::new();
+    let mut definitions = BTreeMap::new();
     for file in &compiled.file {
         for message in file.message_type.iter().flat_map(|message| std::iter::once(message).chain(&message.nested_type))
         {
             for field in &message.field {
                 let kind = (field.number(), field.r#type(), field.type_name(), field.label(), field.json_name());
-                known.insert(format!("{}.{}", message.name(), field.name()), format!("{kind:?}"));
+                definitions.insert(format!("{}.{}", message.name(), field.name()), format!("{kind:?}"));
             }
         }
         for values in &file.enum_type {
-            known.extend(
+            definitions.extend(
                 values
                     .value
                     .iter()
@@ -61,14 +61,14 @@ fn protocol(directory: &Path) -> BTreeMap<String, String> {
         for (service, method) in file.service.iter().flat_map(|s| s.method.iter().map(move |method| (s, method))) {
             let kind =
                 (method.input_type(), method.output_type(), method.client_streaming(), method.server_streaming());
-            known.insert(format!("{}/{}", service.name(), method.name()), format!("{kind:?}"));
+            definitions.insert(format!("{}/{}", service.name(), method.name()), format!("{kind:?}"));
         }
     }
-    known
+    definitions
 }
 
 #[test]
-fn the_protocol_is_only_added_to() {
+fn swarm_protocol_stays_wire_compatible_with_earlier_releases() {
     let now = protocol(&Path::new(env!("CARGO_MANIFEST_DIR")).join("proto"));
     for release in ["first", "second", "third"] {
         let released = protocol(&fixture(release).join("wire"));

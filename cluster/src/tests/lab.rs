@@ -25,18 +25,18 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::Dispatch;
 
-/// Longer than anything here may take, also on a loaded machine.
+/// A timeout that no operation should reach, even on a loaded host.
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
 
 static NEXT: AtomicU32 = AtomicU32::new(1);
 
-/// The system's clocks, the wall clock set forward by a test. Clones are the same clock.
+/// The system clocks, with a wall clock that a test can advance. Clones share the offset.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Shifted(Arc<AtomicU64>);
 
 impl Shifted {
-    pub(crate) fn forward(&self, by: Duration) {
-        self.0.fetch_add(by.as_secs(), Ordering::SeqCst);
+    pub(crate) fn forward(&self, offset: Duration) {
+        self.0.fetch_add(offset.as_secs(), Ordering::SeqCst);
     }
 
     /// Sets it back to the real time, as NTP would.
@@ -70,12 +70,12 @@ impl Clock for Shifted {
 
 /// A node, running or not.
 pub(crate) struct TestNode {
-    pub machine: Machine,
+    pub host: Machine,
     pub addr: String,
     pub clock: Shifted,
     directory: TempDir,
     running: Option<Running>,
-    /// Hears what its agent logs.
+    /// Receives the agent's log output.
     log: Option<Dispatch>,
 }
 
@@ -86,12 +86,12 @@ struct Running {
 }
 
 impl TestNode {
-    /// A machine that is in no swarm, with its agent running.
+    /// Starts an agent on a host that is in no swarm.
     pub(crate) fn start(name: &str) -> Self {
         Self::started(name, None)
     }
 
-    /// The same, with what its agent logs.
+    /// Like `start`, but sends the agent's log output to `log`.
     pub(crate) fn start_heard(name: &str, log: Dispatch) -> Self {
         Self::started(name, Some(log))
     }
@@ -102,7 +102,7 @@ impl TestNode {
         let ip = format!("127.{}.{}.{}", 1 + high % 200, low, 1 + number % 250);
         let directory = tempfile::tempdir().unwrap();
         let mut node = Self {
-            machine: Machine::new(name),
+            host: Machine::new(name),
             addr: format!("{ip}:2377"),
             clock: Shifted::default(),
             directory,
@@ -125,7 +125,7 @@ impl TestNode {
         NodeConfig {
             root: self.root(),
             run_root: self.run_root(),
-            executor: Arc::new(self.machine.clone()),
+            executor: Arc::new(self.host.clone()),
             idle_exit: false,
             stays: false,
             timing: Timing::default(),
@@ -139,7 +139,7 @@ impl TestNode {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder.worker_threads(2).enable_all();
         if let Some(log) = self.log.clone() {
-            // The threads are the agent's alone: they are heard until they end.
+            // These threads run only the agent, so keep the subscriber set until they exit.
             builder.on_thread_start(move || std::mem::forget(tracing::dispatcher::set_default(&log)));
         }
         let runtime = builder.build().unwrap();
@@ -155,11 +155,11 @@ impl TestNode {
     /// Ends the agent as `kill -9` does.
     pub(crate) fn kill(&mut self) {
         if let Some(running) = self.running.take() {
-            // Tasks that are on a thread at that moment end a little later, the lock and the port with them. Whoever is in a
-            // runtime, as the tests are, may not wait for the end of another.
+            // Running tasks stop a little later, and only then release the lock and the port. Wait on a separate thread: code inside a
+            // runtime may not block on another runtime's shutdown.
             std::thread::spawn(move || running.runtime.shutdown_timeout(LIMIT)).join().unwrap();
         }
-        // The log's thread is none of the runtime's.
+        // The Raft log's thread does not belong to the runtime.
         std::thread::sleep(Duration::from_millis(300));
     }
 
@@ -172,7 +172,7 @@ impl TestNode {
         result
     }
 
-    /// Waits until the agent has ended by itself.
+    /// Waits until the agent exits by itself.
     pub(crate) async fn ended(&mut self) -> Result<(), NodeError> {
         let running = self.running.take().unwrap();
         let result = tokio::time::timeout(LIMIT, running.task).await.unwrap().unwrap();
@@ -201,13 +201,13 @@ impl TestNode {
             remote_addrs: vec![remote.addr.clone()],
             ..JoinRequest::default()
         };
-        self.client().await.join(request).await.map(|answer| answer.role())
+        self.client().await.join(request).await.map(|response| response.role())
     }
 
-    /// The warning, if there is one.
+    /// Leaves the swarm; returns the warning, if any.
     pub(crate) async fn leave(&self, force: bool) -> Result<Option<String>, Error> {
-        let answer = self.client().await.leave(LeaveRequest { force }).await?;
-        Ok(Some(answer.warning).filter(|warning| !warning.is_empty()))
+        let response = self.client().await.leave(LeaveRequest { force }).await?;
+        Ok(Some(response.warning).filter(|warning| !warning.is_empty()))
     }
 
     pub(crate) async fn info(&self) -> InfoResponse {
@@ -224,8 +224,8 @@ impl TestNode {
 
     /// Worker's and manager's join token.
     pub(crate) async fn tokens(&self) -> (String, String) {
-        let answer = self.client().await.get_cluster(GetClusterRequest {}).await.unwrap();
-        let root = answer.cluster.unwrap().root_ca.unwrap();
+        let response = self.client().await.get_cluster(GetClusterRequest {}).await.unwrap();
+        let root = response.cluster.unwrap().root_ca.unwrap();
         assert!(root.key_pem.is_empty(), "the root's key must never leave the managers");
         let tokens = root.join_tokens.unwrap();
         (tokens.worker, tokens.manager)
@@ -251,8 +251,8 @@ impl TestNode {
 
     /// Running tasks of all services.
     pub(crate) async fn running_tasks(&self) -> Option<u64> {
-        let answer = self.client().await.list_services(ListServicesRequest {}).await.ok()?;
-        Some(answer.counts.iter().map(|counts| counts.running).sum())
+        let response = self.client().await.list_services(ListServicesRequest {}).await.ok()?;
+        Some(response.counts.iter().map(|counts| counts.running).sum())
     }
 }
 
@@ -276,25 +276,25 @@ pub(crate) fn service(name: &str, replicas: u64) -> ServiceSpec {
     }
 }
 
-/// Asks again and again until there is an answer.
-pub(crate) async fn eventually<T, F>(what: &str, mut ask: impl FnMut() -> F) -> T
+/// Calls `poll` until it returns a value.
+pub(crate) async fn eventually<T, F>(description: &str, mut poll: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
 {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(value) = poll().await {
+            return value;
         }
-        assert!(begun.elapsed() < LIMIT, "{what} did not come");
+        assert!(started.elapsed() < LIMIT, "{description} did not come");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Asks for another role of a node.
+/// Sets a node's desired role.
 pub(crate) async fn set_role(at: &TestNode, id: &str, role: NodeRole) -> Result<(), Error> {
     loop {
-        // A manager that was demoted and promoted may answer as the one of old, and then not, before it begins anew.
+        // A manager that was demoted and promoted again may first respond from its old state, then fail until it has rejoined.
         let node = at.nodes().await?.into_iter().find(|node| node.id == id).unwrap();
         let spec = NodeSpec { desired_role: role.into(), ..node.spec.unwrap() };
         let request = UpdateNodeRequest { r#ref: id.into(), version: node.meta.unwrap().version, spec: Some(spec) };
@@ -305,7 +305,7 @@ pub(crate) async fn set_role(at: &TestNode, id: &str, role: NodeRole) -> Result<
     }
 }
 
-/// A swarm of managers, the first being the one that made it.
+/// A swarm of managers, initialized by the first.
 pub(crate) async fn swarm(names: &[&str]) -> Vec<TestNode> {
     let nodes: Vec<TestNode> = names.iter().map(|name| TestNode::start(name)).collect();
     nodes[0].init().await;

@@ -21,7 +21,7 @@ async fn unlock(node: &TestNode, key: &str) -> Result<(), Error> {
     node.client().await.unlock(UnlockRequest { unlock_key: key.into() }).await.map(drop)
 }
 
-/// Changes the lock; returns the number of the change.
+/// Updates the autolock settings; returns the new unlock version.
 async fn update(node: &TestNode, autolock: bool, rotate_unlock_key: bool) -> Result<u64, Error> {
     let client = node.client().await;
     let cluster = client.get_cluster(GetClusterRequest {}).await?.cluster.unwrap();
@@ -37,11 +37,11 @@ async fn follows(node: &TestNode, version: u64) {
     eventually("the keys follow", || async { (node.info().await.unlock_version == version).then_some(()) }).await;
 }
 
-/// Where `secret` stands in the node's files.
+/// The node's files that contain `secret`.
 fn places(node: &TestNode, secret: &[u8]) -> Vec<std::path::PathBuf> {
     let mut found = files(&node.root());
     found.retain(|path| {
-        // The node goes on: what was there a moment ago may have been replaced.
+        // The node is running, so a listed file may have been replaced since.
         let bytes = std::fs::read(path).unwrap_or_default();
         bytes.windows(secret.len()).any(|part| part == secret)
     });
@@ -49,7 +49,7 @@ fn places(node: &TestNode, secret: &[u8]) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locked_manager_does_nothing_before_it_has_its_key() {
+async fn autolocked_manager_is_inactive_until_unlocked() {
     let mut node = TestNode::start("m1");
     node.init_with(ClusterSpec { autolock: true, ..ClusterSpec::default() }).await;
     let key = unlock_key(&node).await;
@@ -65,7 +65,7 @@ async fn a_locked_manager_does_nothing_before_it_has_its_key() {
     node.kill();
     node.run();
     assert_eq!(node.info().await.state(), LocalState::Locked);
-    assert_eq!(node.machine.running().len(), 1, "containers do not depend on it");
+    assert_eq!(node.host.running().len(), 1, "containers do not depend on it");
     for refused in [node.nodes().await.map(drop), node.create_service("more", 1).await.map(drop)] {
         assert_eq!(refused.unwrap_err().message(), LOCKED);
     }
@@ -84,17 +84,17 @@ async fn a_locked_manager_does_nothing_before_it_has_its_key() {
     node.create_service("more", 1).await.unwrap();
     eventually("both run", || async { (node.running_tasks().await == Some(2)).then_some(()) }).await;
 
-    // Without its key nothing is left to do but to leave.
+    // Without the unlock key, the node can only leave.
     node.kill();
     node.run();
     let warning = node.leave(true).await.unwrap().unwrap();
     assert!(warning.contains("skep node rm"), "{warning}");
     node.ended().await.unwrap();
-    assert!(node.machine.running().is_empty());
+    assert!(node.host.running().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_was_off_opens_with_the_key_of_its_time() {
+async fn manager_offline_during_unlock_key_rotation_needs_old_key() {
     let mut managers = swarm(&["m1", "m2", "m3"]).await;
     let refused = update(&managers[0], false, true).await.unwrap_err();
     assert!(refused.message().starts_with("cannot rotate because autolock is not turned on: "), "{refused}");
@@ -125,15 +125,15 @@ async fn a_manager_that_was_off_opens_with_the_key_of_its_time() {
     assert!(unlock(&managers[2], &old).await.is_err());
     unlock(&managers[2], &new).await.unwrap();
 
-    // Who comes later is locked from the beginning, and nobody is when it is switched off.
+    // A manager that joins later is locked from the start; no manager is locked once autolock is off.
     let (_, token) = managers[0].tokens().await;
-    let mut late = TestNode::start("m4");
-    late.join(&token, &managers[0]).await.unwrap();
-    late.kill();
-    late.run();
-    assert_eq!(late.info().await.state(), LocalState::Locked);
-    unlock(&late, &new).await.unwrap();
-    managers.push(late);
+    let mut newcomer = TestNode::start("m4");
+    newcomer.join(&token, &managers[0]).await.unwrap();
+    newcomer.kill();
+    newcomer.run();
+    assert_eq!(newcomer.info().await.state(), LocalState::Locked);
+    unlock(&newcomer, &new).await.unwrap();
+    managers.push(newcomer);
     let last = update(&managers[1], false, false).await.unwrap();
     assert_eq!(unlock_key(&managers[1]).await, "");
     for manager in &mut managers {
@@ -145,7 +145,7 @@ async fn a_manager_that_was_off_opens_with_the_key_of_its_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_locked_manager_that_is_demoted_starts_without_a_key() {
+async fn demoted_autolocked_manager_starts_without_unlock_key() {
     let mut managers = swarm(&["m1", "m2", "m3"]).await;
     let version = update(&managers[0], true, false).await.unwrap();
     follows(&managers[2], version).await;
@@ -162,7 +162,7 @@ async fn a_locked_manager_that_is_demoted_starts_without_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forced_new_swarm_is_locked_where_that_is_asked_for() {
+async fn force_new_cluster_can_enable_autolock() {
     let mut node = TestNode::start("m1");
     node.init().await;
     let spec = Some(ClusterSpec { autolock: true, ..ClusterSpec::default() });
@@ -175,11 +175,11 @@ async fn a_forced_new_swarm_is_locked_where_that_is_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_younger_than_the_restored_state_keeps_neither_its_log_nor_its_lock() {
-    let [mut first, mut late] = ["m1", "m2"].map(TestNode::start);
+async fn manager_promoted_after_backup_discards_log_and_lock_on_restore() {
+    let [mut first, mut newcomer] = ["m1", "m2"].map(TestNode::start);
     first.init().await;
-    late.join(&first.tokens().await.0, &first).await.unwrap();
-    let (id, key) = (late.id().await, backup::new_key());
+    newcomer.join(&first.tokens().await.0, &first).await.unwrap();
+    let (id, key) = (newcomer.id().await, backup::new_key());
     let parts = first.client().await.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await.unwrap();
     let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await.unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -187,9 +187,9 @@ async fn a_manager_younger_than_the_restored_state_keeps_neither_its_log_nor_its
 
     set_role(&first, &id, NodeRole::Manager).await.unwrap();
     let before = eventually("its vote", || async { first.node(&id).await?.manager_status }).await;
-    follows(&late, update(&first, true, false).await.unwrap()).await;
+    follows(&newcomer, update(&first, true, false).await.unwrap()).await;
     let lost = unlock_key(&first).await;
-    late.kill();
+    newcomer.kill();
     first.kill();
 
     let mut restored = TestNode::start("m1");
@@ -199,16 +199,16 @@ async fn a_manager_younger_than_the_restored_state_keeps_neither_its_log_nor_its
     restored.client().await.init(request).await.unwrap();
     set_role(&restored, &id, NodeRole::Manager).await.unwrap();
     eventually("the role", || async { restored.node(&id).await.filter(|node| node.role() == NodeRole::Manager) }).await;
-    late.run();
-    unlock(&late, &lost).await.unwrap();
+    newcomer.run();
+    unlock(&newcomer, &lost).await.unwrap();
     let after = eventually("its new vote", || async { restored.node(&id).await?.manager_status }).await;
     assert_ne!(after.raft_id, before.raft_id);
-    eventually("no lock, as saved", || async { places(&late, b"PRIVATE KEY").pop() }).await;
+    eventually("no lock, as saved", || async { places(&newcomer, b"PRIVATE KEY").pop() }).await;
 
-    // This change has the number of the one that was lost.
-    follows(&late, update(&restored, true, false).await.unwrap()).await;
+    // This change reuses the unlock version of the change lost in the restore.
+    follows(&newcomer, update(&restored, true, false).await.unwrap()).await;
     let new = unlock_key(&restored).await;
-    late.kill();
-    late.run();
-    unlock(&late, &new).await.unwrap();
+    newcomer.kill();
+    newcomer.run();
+    unlock(&newcomer, &new).await.unwrap();
 }

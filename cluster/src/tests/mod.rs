@@ -1,4 +1,4 @@
-//! Swarms in one process: real raft, real TLS over loopback, real files, and machines without a kernel.
+//! Swarms in one process: real Raft, real TLS over loopback, real files, and simulated hosts.
 
 mod expiry;
 mod external;

@@ -23,10 +23,10 @@ use super::spans::Log;
 
 const METHODS: [&str; 5] =
     ["Ca/IssueCertificate", "Control/CreateService", "Dispatcher/Heartbeat", "Images/Tell", "Raft/AppendEntries"];
-/// How HTTP/2 begins.
+/// The HTTP/2 connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes of all kinds, each time the same.
+/// Deterministic pseudo-random bytes.
 fn noise(seed: u32, length: usize) -> Vec<u8> {
     let next = |last: &u32| Some(last.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
     std::iter::successors(Some(seed), next).skip(1).take(length).map(|number| number.to_be_bytes()[0]).collect()
@@ -42,19 +42,19 @@ async fn send(channel: &Channel, method: &str, body: Vec<u8>) -> Code {
     let request = tonic::codegen::http::Request::post(format!("https://manager/skep.v1.{method}"));
     let request = request.header("content-type", "application/grpc");
     let request = request.body(tonic::body::Body::new(Full::new(Bytes::from(body)))).unwrap();
-    let answer = timeout(LIMIT, channel.clone().oneshot(request)).await.unwrap().unwrap();
-    Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code())
+    let response = timeout(LIMIT, channel.clone().oneshot(request)).await.unwrap().unwrap();
+    Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
 }
 
-/// Says it all, and returns when the other end has hung up, which it may do before.
-async fn babble(mut stream: impl AsyncRead + AsyncWrite + Unpin, words: &[&[u8]]) {
-    let _ = stream.write_all(&words.concat()).await;
+/// Writes `chunks`, and returns when the peer closes the connection, possibly before all are written.
+async fn babble(mut stream: impl AsyncRead + AsyncWrite + Unpin, chunks: &[&[u8]]) {
+    let _ = stream.write_all(&chunks.concat()).await;
     let _ = stream.shutdown().await;
     let _ = timeout(LIMIT, stream.read_to_end(&mut Vec::new())).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_message_is_refused_and_told_once() {
+async fn malformed_grpc_message_is_rejected_and_logged_once() {
     let log = Log::default();
     let manager = TestNode::start_heard("m1", log.dispatch());
     manager.init().await;
@@ -64,18 +64,18 @@ async fn a_broken_message_is_refused_and_told_once() {
         for broken in [vec![], vec![0, 0, 0], endless, compressed, framed(&[255; 64])] {
             assert_ne!(send(&channel, method, broken.clone()).await, Code::Ok, "{method} {broken:?}");
         }
-        // Some of it may be a message by chance.
+        // Random bytes may happen to be a valid message, so the status is not checked.
         for length in [1, 30, 3000] {
             send(&channel, method, framed(&noise(seed, length))).await;
         }
     }
-    let told = log.until_said(&["refused a request", "failed to decode Protobuf message"]).await;
-    assert_eq!(told.len(), 1, "{told:?}");
+    let logged = log.until_said(&["refused a request", "failed to decode Protobuf message"]).await;
+    assert_eq!(logged.len(), 1, "{logged:?}");
     manager.create_service("web", 1).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broken_frames_end_their_connection_and_no_other() {
+async fn malformed_http2_frames_close_only_their_connection() {
     let log = Log::default();
     let manager = TestNode::start_heard("m1", log.dispatch());
     manager.init().await;
@@ -91,13 +91,13 @@ async fn broken_frames_end_their_connection_and_no_other() {
         babble(UnixStream::connect(&socket).await.unwrap(), &[PREFACE, &frames]).await;
         babble(UnixStream::connect(&socket).await.unwrap(), &[&frames]).await;
     }
-    let told = log.until_said(&["refused a connection", "it is not TLS"]).await;
-    assert_eq!(told.len(), 1, "{told:?}");
+    let logged = log.until_said(&["refused a connection", "it is not TLS"]).await;
+    assert_eq!(logged.len(), 1, "{logged:?}");
     manager.create_service("web", 1).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_too_large_is_refused_with_its_limit() {
+async fn oversized_control_request_is_rejected_with_its_size() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let driver_options = [("a".to_owned(), "x".repeat(9 << 20))].into();
@@ -108,16 +108,20 @@ async fn what_is_too_large_is_refused_with_its_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_with_a_part_of_a_later_release_is_refused_whole() {
+async fn control_write_with_unknown_protobuf_field_is_rejected() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let channel = as_node(&manager, &manager);
-    // Field 1000, which is 1.
-    let later = [0xc0_u8, 0x3e, 1];
-    let known = service("web", 1).encode_to_vec();
-    let newer = [known.as_slice(), later.as_slice()].concat();
-    // Bytes are encoded as field 1 of a message, where the request has its specification.
+    // The unknown field 1000, set to 1.
+    let unknown_field = [0xc0_u8, 0x3e, 1];
+    let supported = service("web", 1).encode_to_vec();
+    let newer = [supported.as_slice(), unknown_field.as_slice()].concat();
+    // A byte vector encodes as field 1 of a message, which is the request's spec field.
     assert_ne!(send(&channel, "Control/CreateService", framed(&newer.encode_to_vec())).await, Code::Ok);
-    assert_eq!(send(&channel, "Control/CreateService", framed(&known.encode_to_vec())).await, Code::Ok);
-    assert_eq!(send(&channel, "Control/GetCluster", framed(&later)).await, Code::Ok, "who only looks is answered");
+    assert_eq!(send(&channel, "Control/CreateService", framed(&supported.encode_to_vec())).await, Code::Ok);
+    assert_eq!(
+        send(&channel, "Control/GetCluster", framed(&unknown_field)).await,
+        Code::Ok,
+        "who only looks is answered"
+    );
 }

@@ -9,23 +9,23 @@ use futures::TryStreamExt;
 
 use super::lab::{TestNode, eventually, files, is_ready, service, swarm};
 
-/// The same machine on another network.
+/// A different address for the same host.
 fn elsewhere(node: &TestNode) -> String {
     let (before, last) = node.addr.trim_end_matches(":2377").rsplit_once('.').unwrap();
     format!("{before}.{}:2377", last.parse::<u8>().unwrap() ^ 0x80)
 }
 
-/// What its files say of its own and of others' addresses.
+/// Rewrites the node's `state.json`, which holds its own and the managers' addresses.
 fn change_files(node: &TestNode, change: impl Fn(String) -> String) {
     let path = node.root().join("swarm/state.json");
     std::fs::write(&path, change(std::fs::read_to_string(&path).unwrap())).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forced_new_swarm_goes_on_where_the_old_one_stopped() {
+async fn force_new_cluster_preserves_swarm_state() {
     let mut node = TestNode::start("one");
     node.init().await;
-    // So that the versions in the objects are higher than the first entries of a new log.
+    // Raise the objects' versions above the first indexes of a new log.
     for number in 0..5 {
         node.create_service(&format!("early{number}"), 0).await.unwrap();
     }
@@ -39,8 +39,8 @@ async fn a_forced_new_swarm_goes_on_where_the_old_one_stopped() {
         advertise_addr: node.addr.clone(),
         ..InitRequest::default()
     };
-    let made = node.client().await.init(request).await.unwrap();
-    assert_eq!(made.manager_addr, node.addr);
+    let response = node.client().await.init(request).await.unwrap();
+    assert_eq!(response.manager_addr, node.addr);
 
     let stored = node.service("web").await.unwrap();
     let version = stored.meta.unwrap().version;
@@ -56,7 +56,7 @@ async fn a_forced_new_swarm_goes_on_where_the_old_one_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_comes_back_at_another_address_is_found_there() {
+async fn manager_restarted_at_new_address_rejoins_raft() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     let id = nodes[2].id().await;
     let reachable = |node: &Node, addr: &str| {
@@ -71,51 +71,51 @@ async fn a_manager_that_comes_back_at_another_address_is_found_there() {
     change_files(&nodes[2], |text| text.replace(&old, &new));
     nodes[2].run();
     eventually("the new address", || async { nodes[0].node(&id).await.filter(|node| reachable(node, &new)) }).await;
-    // Its vote counts there: without it two of three are gone.
+    // The moved manager's vote counts: without it, two of three would be down.
     nodes[1].kill();
     nodes[0].create_service("web", 0).await.unwrap();
     nodes[2].service("web").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_machine_has_lost_its_address_tells_the_new_one() {
+async fn node_that_lost_its_data_path_address_reports_new_one() {
     let mut node = TestNode::start("one");
     node.init().await;
-    let (id, own) = (node.id().await, node.addr.trim_end_matches(":2377").to_owned());
-    let knows = || async { std::fs::read_to_string(node.root().join("swarm/state.json")).ok() };
-    eventually("what is its own", || async { knows().await?.contains("\"data_path\": true").then_some(()) }).await;
+    let (id, local_ip) = (node.id().await, node.addr.trim_end_matches(":2377").to_owned());
+    let read_state = || async { std::fs::read_to_string(node.root().join("swarm/state.json")).ok() };
+    eventually("what is its own", || async { read_state().await?.contains("\"data_path\": true").then_some(()) }).await;
     node.stop().await.unwrap();
-    // Nobody has this one (RFC 5737).
+    // No host has 192.0.2.7 (RFC 5737).
     change_files(&node, |text| {
-        // The machine's own address is to be new to it.
+        // Make the host's real address look new to the node.
         let text = text.replace("\"beside\"", "\"forgotten\"");
-        text.replace(&format!("\"data_path_addr\": \"{own}\""), "\"data_path_addr\": \"192.0.2.7\"")
+        text.replace(&format!("\"data_path_addr\": \"{local_ip}\""), "\"data_path_addr\": \"192.0.2.7\"")
     });
     node.run();
-    let told = |node: &Node| !["192.0.2.7", ""].contains(&&*node.data_path_addr);
-    eventually("a new address", || async { node.node(&id).await.filter(is_ready).filter(told) }).await;
+    let has_new_address = |node: &Node| !["192.0.2.7", ""].contains(&&*node.data_path_addr);
+    eventually("a new address", || async { node.node(&id).await.filter(is_ready).filter(has_new_address) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_that_does_not_go_does_not_keep_its_node_in_the_swarm() {
+async fn swarm_leave_succeeds_with_warning_if_container_does_not_stop() {
     let mut node = TestNode::start("one");
     node.init().await;
     node.create_service("web", 1).await.unwrap();
     eventually("a running task", || async { (node.running_tasks().await == Some(1)).then_some(()) }).await;
-    node.machine.set_stubborn(true);
+    node.host.set_stubborn(true);
     let warning = node.leave(true).await.unwrap().unwrap();
     assert!(warning.contains("a container does not stop"), "{warning}");
     node.ended().await.unwrap();
     assert!(!is_joined(&node.root()));
-    assert_eq!(node.machine.running().len(), 1);
+    assert_eq!(node.host.running().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_saved_state_makes_the_swarm_anew_on_another_machine() {
+async fn swarm_snapshot_restores_services_and_tokens_on_another_host() {
     let mut one = TestNode::start("one");
-    // So that it is soon known that the old node does not come.
+    // With a short heartbeat, the old node is marked down quickly.
     one.init_with(ClusterSpec { dispatcher_heartbeat_ns: 1_000_000_000, ..ClusterSpec::default() }).await;
-    let made = one.create_service("web", 2).await.unwrap();
+    let created = one.create_service("web", 2).await.unwrap();
     let (key, tokens) = (backup::new_key(), one.tokens().await);
     let parts = one.client().await.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await.unwrap();
     let parts: Vec<_> = parts.map_ok(|part| part.data).try_collect().await.unwrap();
@@ -133,39 +133,39 @@ async fn a_saved_state_makes_the_swarm_anew_on_another_machine() {
     assert!(refused.message().contains("encrypted with another key"), "{refused}");
     two.client().await.init(restored(key)).await.unwrap();
     let found = two.service("web").await.unwrap();
-    assert_eq!((found.id, found.spec), (made.id, made.spec));
+    assert_eq!((found.id, found.spec), (created.id, created.spec));
     assert_eq!(two.tokens().await, tokens, "who was invited still is");
-    eventually("its tasks run there", || async { (two.machine.running().len() == 2).then_some(()) }).await;
+    eventually("its tasks run there", || async { (two.host.running().len() == 2).then_some(()) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_cannot_run_leaves_by_force_only() {
+async fn manager_that_cannot_start_needs_force_to_leave() {
     let mut node = TestNode::start("one");
     node.init().await;
     node.create_service("web", 0).await.unwrap();
     node.stop().await.unwrap();
-    let taken = std::net::TcpListener::bind(&node.addr).unwrap();
+    let blocker = std::net::TcpListener::bind(&node.addr).unwrap();
     node.run();
     assert!(node.leave(false).await.unwrap_err().message().contains("--force"));
-    drop(taken);
+    drop(blocker);
     eventually("its state", || async { node.service("web").await.ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_goes_on_alone_whose_log_ends_before_it_has_joined() {
-    let [mut first, mut late] = ["m1", "m2"].map(TestNode::start);
+async fn force_new_cluster_works_on_manager_whose_log_predates_its_join() {
+    let [mut first, mut newcomer] = ["m1", "m2"].map(TestNode::start);
     first.init().await;
     first.create_service("web", 0).await.unwrap();
     first.kill();
     let early = ["swarm/raft/log", "swarm/raft/log.length", "swarm/raft/snapshot", "swarm/certificates/raft.key"];
-    let early = early.map(|name| (late.root().join(name), std::fs::read(first.root().join(name)).ok()));
+    let early = early.map(|name| (newcomer.root().join(name), std::fs::read(first.root().join(name)).ok()));
     first.run();
     eventually("its state", || async { first.service("web").await.ok() }).await;
-    late.join(&first.tokens().await.1, &first).await.unwrap();
-    let id = late.id().await;
-    late.kill();
+    newcomer.join(&first.tokens().await.1, &first).await.unwrap();
+    let id = newcomer.id().await;
+    newcomer.kill();
     first.kill();
-    // As if no more than that had reached it.
+    // Pretend that only this early part of the log had reached the second manager.
     for (path, content) in early {
         std::fs::remove_file(&path).ok();
         if let Some(content) = content {
@@ -173,41 +173,42 @@ async fn a_manager_goes_on_alone_whose_log_ends_before_it_has_joined() {
         }
     }
 
-    late.run();
-    late.client().await.init(InitRequest { force_new_cluster: true, ..InitRequest::default() }).await.unwrap();
-    let listed = eventually("the node is ready", || async { late.node(&id).await.filter(is_ready) }).await;
+    newcomer.run();
+    newcomer.client().await.init(InitRequest { force_new_cluster: true, ..InitRequest::default() }).await.unwrap();
+    let listed = eventually("the node is ready", || async { newcomer.node(&id).await.filter(is_ready) }).await;
     assert_eq!(listed.role(), NodeRole::Manager);
-    late.service("web").await.unwrap();
+    newcomer.service("web").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_comes_back_by_the_address_at_which_it_has_joined() {
+async fn worker_falls_back_to_join_address_to_reach_manager() {
     let (manager, mut worker) = (TestNode::start("manager"), TestNode::start("worker"));
     manager.init().await;
     let forwarded = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (remote_addrs, behind) = (vec![forwarded.local_addr().unwrap().to_string()], manager.addr.clone());
+    let (remote_addrs, upstream) = (vec![forwarded.local_addr().unwrap().to_string()], manager.addr.clone());
     let forwarding = tokio::spawn(async move {
         while let Ok((mut client, _)) = forwarded.accept().await {
-            let mut server = tokio::net::TcpStream::connect(behind.as_str()).await.unwrap();
+            let mut server = tokio::net::TcpStream::connect(upstream.as_str()).await.unwrap();
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
         }
     });
     let (listen_addr, token) = (worker.addr.clone(), manager.tokens().await.0);
     let request = crate::api::JoinRequest { listen_addr, token, remote_addrs, ..Default::default() };
     worker.client().await.join(request).await.unwrap();
-    let knows = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
-    eventually("the manager's own address", || async { knows().await?.contains(&manager.addr).then_some(()) }).await;
+    let read_state = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
+    eventually("the manager's own address", || async { read_state().await?.contains(&manager.addr).then_some(()) })
+        .await;
     worker.stop().await.unwrap();
-    // From where the worker is, nobody answers at the address that it was told. Only a new session tells it again.
+    // Make the manager's advertised address unreachable for the worker. Only a new session restores that address.
     change_files(&worker, |text| text.replace(&manager.addr, "127.0.0.1:1"));
     worker.run();
-    let knows = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
-    eventually("a new session", || async { knows().await?.contains(&manager.addr).then_some(()) }).await;
+    let read_state = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
+    eventually("a new session", || async { read_state().await?.contains(&manager.addr).then_some(()) }).await;
     forwarding.abort();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_a_manager_says_why_it_is_refused() {
+async fn cloned_manager_reports_why_it_is_rejected() {
     let (mut nodes, mut copy) = (swarm(&["one", "two"]).await, TestNode::start("copy"));
     copy.stop().await.unwrap();
     nodes[1].stop().await.unwrap();
@@ -232,16 +233,16 @@ async fn a_list_of_managers_that_could_not_be_saved_is_saved_later() {
     let (worker_token, manager_token) = first.tokens().await;
     worker.join(&worker_token, &first).await.unwrap();
     let path = worker.root().join("swarm/state.json");
-    let has = |text: &str| std::fs::read_to_string(&path).ok()?.contains(text).then_some(());
+    let state_contains = |text: &str| std::fs::read_to_string(&path).ok()?.contains(text).then_some(());
     let id = first.id().await;
-    eventually("the first saves", || async { has(&id).and(has("\"data_path\": true")) }).await;
+    eventually("the first saves", || async { state_contains(&id).and(state_contains("\"data_path\": true")) }).await;
     // No file can replace a directory.
     std::fs::remove_file(&path).unwrap();
     std::fs::create_dir(&path).unwrap();
     second.join(&manager_token, &first).await.unwrap();
     eventually("the failure", || async { log.lines(&["state.json"]).pop() }).await;
     std::fs::remove_dir(&path).unwrap();
-    eventually("the saved list", || async { has(&second.addr) }).await;
+    eventually("the saved list", || async { state_contains(&second.addr) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

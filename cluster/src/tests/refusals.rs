@@ -30,7 +30,7 @@ use tower::ServiceExt;
 
 use super::lab::{TestNode, eventually, is_ready, set_role};
 
-/// A connection that shows the certificate in a node's files.
+/// A connection that presents the certificate in a node's files.
 pub(crate) fn as_node(node: &TestNode, to: &TestNode) -> Channel {
     let certificates = node.root().join("swarm/certificates");
     let pem = std::fs::read(certificates.join("node.pem")).unwrap();
@@ -39,7 +39,7 @@ pub(crate) fn as_node(node: &TestNode, to: &TestNode) -> Channel {
     Peers::new(Arc::new(tls), Timing::default(), AgentEnv::system().clock).channel(&to.addr).unwrap()
 }
 
-/// A connection that shows a certificate of `root` for `caller`, while the server is expected to be of `trusted`.
+/// A connection that presents a certificate for `caller` signed by `root`, and verifies the server against `trusted`.
 fn forged(root: &RootKey, trusted: &[u8], caller: &Caller, to: &TestNode) -> Channel {
     let key = NodeKey::generate().unwrap();
     let chain = sign_node(root, &key.request_pem, caller, NODE_VALIDITY, SystemTime::now()).unwrap();
@@ -51,7 +51,7 @@ fn forged(root: &RootKey, trusted: &[u8], caller: &Caller, to: &TestNode) -> Cha
     Peers::new(Arc::new(tls), Timing::default(), AgentEnv::system().clock).channel(&to.addr).unwrap()
 }
 
-/// What a user would be told.
+/// The error message that a user would see.
 fn words(refused: &Status) -> String {
     Error::from(refused.clone()).message().to_owned()
 }
@@ -80,7 +80,7 @@ async fn codes(channel: Channel) -> [Code; 6] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_kind_of_call_is_checked_against_the_certificate() {
+async fn every_swarm_rpc_service_authorizes_by_client_certificate() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (token, _) = manager.tokens().await;
@@ -88,19 +88,23 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     worker.join(&token, &manager).await.unwrap();
 
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let nobody =
-        crate::transport::channel_with_tls_config(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
-            .unwrap();
+    let anonymous = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
+    let anonymous = crate::transport::channel_with_tls_config(
+        &manager.addr,
+        Timing::default(),
+        &AgentEnv::system().clock,
+        anonymous,
+    )
+    .unwrap();
     let (out, not) = (Code::Unauthenticated, Code::PermissionDenied);
-    assert_eq!(codes(nobody.clone()).await, [Code::Ok, out, out, out, out, out]);
+    assert_eq!(codes(anonymous.clone()).await, [Code::Ok, out, out, out, out, out]);
 
     let [ca, heartbeat, rest @ ..] = codes(as_node(&worker, &manager)).await;
     assert_eq!((ca, rest), (Code::Ok, [not; 4]));
-    // It gets as far as the dispatcher, which does not know the session.
+    // The heartbeat reaches the dispatcher, which does not know the session.
     assert!(heartbeat != out && heartbeat != not && heartbeat != Code::Unavailable, "{heartbeat:?}");
 
-    // Nobody but a manager speaks for others.
+    // Only a manager may forward requests on behalf of other nodes.
     let mut request = Request::new(ListNodesRequest {});
     request.metadata_mut().insert("skep-caller", "someone 1 swarm -".parse().unwrap());
     let refused = ControlClient::new(as_node(&worker, &manager)).list_nodes(request).await.unwrap_err();
@@ -114,7 +118,7 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     let caller =
         Caller { node_id: manager.id().await.into(), role: NodeRole::Manager, cluster_id: "swarm".into(), addr: None };
     let [first, ..] = codes(forged(&foreign, &trusted, &caller, &manager)).await;
-    // TLS 1.3 tells the client only after it believes to be connected: gRPC may find the connection closed first.
+    // In TLS 1.3 the client learns of the rejection only after its handshake, so gRPC may see a closed connection first.
     assert!(matches!(first, Code::Unavailable | Code::Cancelled | Code::Unknown), "no connection at all: {first:?}");
 
     let id = worker.id().await;
@@ -127,7 +131,7 @@ async fn every_kind_of_call_is_checked_against_the_certificate() {
     assert!(words(&refused).starts_with(&format!("node {id} was removed from the swarm: ")), "{refused}");
 }
 
-/// What a node that knows how to pass requests on might ask in the name of another manager.
+/// Sends requests that claim to be forwarded for the manager `other`; returns their outcomes.
 async fn speaks_for(other: &str, channel: &Channel) -> [String; 2] {
     let name: tonic::metadata::MetadataValue<_> = format!("{other} 1 swarm -").parse().unwrap();
     let mut list = Request::new(ListNodesRequest {});
@@ -137,11 +141,11 @@ async fn speaks_for(other: &str, channel: &Channel) -> [String; 2] {
     let mut issue = Request::new(IssueCertificateRequest { csr_pem, ..IssueCertificateRequest::default() });
     issue.metadata_mut().insert("skep-caller", name);
     let issued = CaClient::new(channel.clone()).issue_certificate(issue).await.map(drop);
-    [listed, issued].map(|answer| answer.map_or_else(|status| words(&status), |()| "done".into()))
+    [listed, issued].map(|result| result.map_or_else(|status| words(&status), |()| "done".into()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_no_longer_a_manager_speaks_for_nobody() {
+async fn demoted_or_removed_manager_cannot_forward_requests() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (_, token) = manager.tokens().await;
@@ -151,32 +155,36 @@ async fn who_is_no_longer_a_manager_speaks_for_nobody() {
     let channel = as_node(&other, &manager);
     assert_eq!(speaks_for(&first, &channel).await, ["done", "done"]);
 
-    // The channel goes on showing the certificate of a manager.
+    // The channel keeps presenting the old manager certificate.
     set_role(&manager, &second, NodeRole::Worker).await.unwrap();
     eventually("it is a worker", || async { manager.node(&second).await.filter(|n| n.role() == NodeRole::Worker) })
         .await;
     let refused = speaks_for(&first, &channel).await;
-    assert!(refused.iter().all(|words| words.ends_with("may be called by managers only")), "{refused:?}");
+    assert!(refused.iter().all(|message| message.ends_with("may be called by managers only")), "{refused:?}");
 
     other.stop().await.unwrap();
     let remove = RemoveNodeRequest { r#ref: second.clone(), force: true };
     manager.client().await.remove_node(remove).await.unwrap();
-    let words = format!("node {second} was removed from the swarm: ");
+    let message = format!("node {second} was removed from the swarm: ");
     let refused = speaks_for(&first, &channel).await;
-    assert!(refused.iter().all(|told| told.starts_with(&words)), "{refused:?}");
+    assert!(refused.iter().all(|error| error.starts_with(&message)), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_certificate_a_request_is_short_and_sent_at_once() {
+async fn anonymous_swarm_requests_have_size_and_time_limits() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let nobody = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let nobody =
-        crate::transport::channel_with_tls_config(&manager.addr, Timing::default(), &AgentEnv::system().clock, nobody)
-            .unwrap();
+    let anonymous = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
+    let anonymous = crate::transport::channel_with_tls_config(
+        &manager.addr,
+        Timing::default(),
+        &AgentEnv::system().clock,
+        anonymous,
+    )
+    .unwrap();
     let issue = IssueCertificateRequest { csr_pem: vec![b'x'; 100 << 10], ..IssueCertificateRequest::default() };
-    let refused = CaClient::new(nobody.clone()).issue_certificate(issue).await.unwrap_err();
+    let refused = CaClient::new(anonymous.clone()).issue_certificate(issue).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused:?}");
 
     for method in ["GetRootCa", "IssueCertificate"] {
@@ -184,13 +192,13 @@ async fn without_a_certificate_a_request_is_short_and_sent_at_once() {
         let endless = tonic::body::Body::new(StreamBody::new(frames));
         let uri = format!("https://{}/skep.v1.Ca/{method}", manager.addr);
         let request = tonic::codegen::http::Request::post(uri).header("content-type", "application/grpc");
-        let answer = nobody.clone().oneshot(request.body(endless).unwrap()).await.unwrap();
-        assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), Code::DeadlineExceeded);
+        let response = anonymous.clone().oneshot(request.body(endless).unwrap()).await.unwrap();
+        assert_eq!(Status::from_header_map(response.headers()).unwrap().code(), Code::DeadlineExceeded);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_tokens_are_refused_and_leave_nothing() {
+async fn join_with_wrong_token_is_rejected_and_leaves_no_state() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (token, _) = manager.tokens().await;
@@ -199,7 +207,7 @@ async fn wrong_tokens_are_refused_and_leave_nothing() {
     let other_secret: String = secret.chars().rev().collect();
     let digest = head.rsplit_once('-').unwrap().1;
     let other_digest: String = digest.chars().rev().collect();
-    for (bad, words) in [
+    for (bad, expected) in [
         ("SWMTKN-1-x-y".to_owned(), "invalid join token".to_owned()),
         (token[..token.len() - 1].to_owned(), "invalid join token".to_owned()),
         (format!("{head}-{other_secret}"), "invalid join token".to_owned()),
@@ -210,14 +218,14 @@ async fn wrong_tokens_are_refused_and_leave_nothing() {
     ] {
         let refused = node.join(&bad, &manager).await.unwrap_err();
         assert!(
-            refused.message().starts_with(&words) && refused.message().contains("skep swarm join-token"),
+            refused.message().starts_with(&expected) && refused.message().contains("skep swarm join-token"),
             "{refused}"
         );
         assert!(!node.root().join("swarm").exists() && !node.root().join("swarm.new").exists());
     }
     assert_eq!(manager.nodes().await.unwrap().len(), 1, "a refused join makes no node");
 
-    // Rotated tokens end the old ones; the node can still join afterwards.
+    // Rotation invalidates the old token; the node can still join with the new one.
     let rotate = crate::api::UpdateClusterRequest { rotate_worker_token: true, ..Default::default() };
     manager.client().await.update_cluster(rotate).await.unwrap();
     let refused = node.join(&token, &manager).await.unwrap_err();
@@ -229,29 +237,29 @@ async fn wrong_tokens_are_refused_and_leave_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_cannot_listen_joins_as_a_worker_only_and_leaves_nothing() {
+async fn node_with_manager_port_in_use_can_join_only_as_worker() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (worker, token) = manager.tokens().await;
     let node = TestNode::start("n1");
-    let taken = TcpListener::bind(&node.addr).await.unwrap();
+    let blocker = TcpListener::bind(&node.addr).await.unwrap();
     let refused = node.join(&token, &manager).await.unwrap_err();
     assert!(refused.message().starts_with(&format!("cannot listen on {}", node.addr)), "{refused:?}");
     assert_eq!(manager.nodes().await.unwrap().len(), 1, "a refused join makes no node");
     assert_eq!(node.join(&worker, &manager).await.unwrap(), NodeRole::Worker);
-    drop(taken);
+    drop(blocker);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_text_gets_an_alert_and_an_unreachable_manager_is_named() {
+async fn plaintext_gets_tls_alert_and_join_error_names_unreachable_manager() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let mut plain = TcpStream::connect(&manager.addr).await.unwrap();
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = plain.read_to_end(&mut answer).await;
+    let mut response = Vec::new();
+    let _ = plain.read_to_end(&mut response).await;
     // A TLS alert and nothing else.
-    assert_eq!((answer[0], answer.len()), (21, 7), "{answer:?}");
+    assert_eq!((response[0], response.len()), (21, 7), "{response:?}");
     let (token, _) = manager.tokens().await;
     let node = TestNode::start("n1");
     let absent = TestNode::start("n2");
@@ -260,7 +268,7 @@ async fn plain_text_gets_an_alert_and_an_unreachable_manager_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_speaks_for_its_own_tasks_only() {
+async fn worker_cannot_report_status_of_another_nodes_task() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (token, _) = manager.tokens().await;
@@ -270,9 +278,10 @@ async fn a_worker_speaks_for_its_own_tasks_only() {
     eventually("the tasks run", || async { (manager.running_tasks().await == Some(2)).then_some(()) }).await;
     let tasks = manager.client().await.list_tasks(ListTasksRequest::default()).await.unwrap().tasks;
     let id = worker.id().await;
-    let (own, other) = (tasks.iter().find(|task| task.node_id == id), tasks.iter().find(|task| task.node_id != id));
+    let (assigned, other) =
+        (tasks.iter().find(|task| task.node_id == id), tasks.iter().find(|task| task.node_id != id));
 
-    // Its agent would register again at once, which ends any other session of the node.
+    // Stop the agent: it would re-register immediately, which ends any other session of the node.
     worker.stop().await.unwrap();
     let mut dispatcher = DispatcherClient::new(as_node(&worker, &manager));
     let mut session = dispatcher.session(SessionRequest::default()).await.unwrap().into_inner();
@@ -285,16 +294,16 @@ async fn a_worker_speaks_for_its_own_tasks_only() {
     };
     let refused = report(other.unwrap()).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused:?}");
-    let words = format!("task {} is not assigned to node {id}", other.unwrap().id);
-    assert_eq!(refused.message(), words);
-    let kept = GetTaskRequest { r#ref: other.unwrap().id.clone() };
-    let kept = manager.client().await.get_task(kept).await.unwrap().task.unwrap();
-    assert_eq!(kept.status.unwrap().state(), TaskState::Running);
-    report(own.unwrap()).await.unwrap();
+    let expected = format!("task {} is not assigned to node {id}", other.unwrap().id);
+    assert_eq!(refused.message(), expected);
+    let unchanged = GetTaskRequest { r#ref: other.unwrap().id.clone() };
+    let unchanged = manager.client().await.get_task(unchanged).await.unwrap().task.unwrap();
+    assert_eq!(unchanged.status.unwrap().state(), TaskState::Running);
+    report(assigned.unwrap()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_floods_the_port_keeps_nobody_out() {
+async fn idle_connection_flood_on_manager_port_does_not_block_join() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (token, _) = manager.tokens().await;
@@ -310,19 +319,23 @@ async fn who_floods_the_port_keeps_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_token_with_limits_lets_in_so_many_and_so_long() {
+async fn limited_join_token_enforces_use_count_and_expiry() {
     let manager = TestNode::start("m1");
     manager.init().await;
-    let make = async |expires_ns, uses| {
+    let create_token = async |expires_ns, uses| {
         let request = CreateJoinTokenRequest { role: NodeRole::Worker.into(), expires_ns, uses };
-        manager.client().await.create_join_token(request).await.map(|answer| answer.token.unwrap())
+        manager.client().await.create_join_token(request).await.map(|response| response.token.unwrap())
     };
     for (expires, uses) in [(None, None), (Some(0), None), (Some(-1), Some(1)), (None, Some(0))] {
-        assert_eq!(make(expires, uses).await.unwrap_err().kind(), ErrorKind::BadArgument, "{expires:?} {uses:?}");
+        assert_eq!(
+            create_token(expires, uses).await.unwrap_err().kind(),
+            ErrorKind::BadArgument,
+            "{expires:?} {uses:?}"
+        );
     }
-    let once = make(None, Some(1)).await.unwrap();
-    let hour = make(Some(3_600_000_000_000), None).await.unwrap();
-    // Both at once: one use is one node.
+    let once = create_token(None, Some(1)).await.unwrap();
+    let hour = create_token(Some(3_600_000_000_000), None).await.unwrap();
+    // Of two concurrent joins, a single-use token admits only one.
     let (one, two) = (TestNode::start("w1"), TestNode::start("w2"));
     let both = tokio::join!(one.join(&once.token, &manager), two.join(&once.token, &manager));
     let refused = match both {
@@ -330,20 +343,20 @@ async fn a_join_token_with_limits_lets_in_so_many_and_so_long() {
         both => panic!("{both:?}"),
     };
     assert!(refused.message().starts_with("the join token has reached its use limit: "), "{refused}");
-    let left = if one.info().await.node_id.is_empty() { one } else { two };
-    left.join(&hour.token, &manager).await.unwrap();
-    let late = TestNode::start("w3");
+    let rejected_node = if one.info().await.node_id.is_empty() { one } else { two };
+    rejected_node.join(&hour.token, &manager).await.unwrap();
+    let newcomer = TestNode::start("w3");
     manager.clock.forward(std::time::Duration::from_secs(3601));
-    let refused = late.join(&hour.token, &manager).await.unwrap_err();
+    let refused = newcomer.join(&hour.token, &manager).await.unwrap_err();
     assert!(refused.message().starts_with("the join token has expired: "), "{refused}");
     assert_eq!(manager.nodes().await.unwrap().len(), 3, "a refused join makes no node");
 
-    let removed = make(None, Some(9)).await.unwrap();
+    let removed = create_token(None, Some(9)).await.unwrap();
     let remove = async |id: &str| {
         manager.client().await.remove_join_token(RemoveJoinTokenRequest { id: id.into() }).await.map(drop)
     };
     remove(&removed.id[..10]).await.unwrap();
     assert_eq!(remove(&removed.id).await.unwrap_err().kind(), ErrorKind::NotFound);
-    let refused = late.join(&removed.token, &manager).await.unwrap_err();
+    let refused = newcomer.join(&removed.token, &manager).await.unwrap_err();
     assert!(refused.message().starts_with("invalid join token: "), "{refused}");
 }

@@ -27,10 +27,10 @@ fn with_secret(name: &str, replicas: u64, secret: &str) -> ServiceSpec {
     spec
 }
 
-/// What the running containers were handed, each once.
+/// The distinct secret and config contents of the running containers.
 fn handed(node: &TestNode) -> BTreeSet<Vec<u8>> {
-    let running = node.machine.containers().into_values().filter(|container| container.running);
-    running.flat_map(|container| container.blobs).map(|blob| blob.data.to_vec()).collect()
+    let running = node.host.containers().into_values().filter(|container| container.running);
+    running.flat_map(|container| container.blobs).map(|secret| secret.data.to_vec()).collect()
 }
 
 fn is_on_disk(node: &TestNode) -> bool {
@@ -39,7 +39,7 @@ fn is_on_disk(node: &TestNode) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_reaches_the_tasks_that_name_it_and_no_disk() {
+async fn secret_reaches_its_tasks_and_is_never_on_disk_in_plaintext() {
     let (one, mut two) = (TestNode::start("one"), TestNode::start("two"));
     one.init().await;
     let (worker, _) = one.tokens().await;
@@ -52,10 +52,10 @@ async fn a_secret_reaches_the_tasks_that_name_it_and_no_disk() {
     assert_eq!((handed(&one), handed(&two)), (value.clone(), value.clone()));
     assert!(!is_on_disk(&one) && !is_on_disk(&two));
 
-    // An agent that was killed has forgotten it, and is told again for the tasks to come.
+    // A killed agent loses the secret, and receives it again for future tasks.
     two.kill();
     two.run();
-    let before = two.machine.running();
+    let before = two.host.running();
     let mut spec = one.service("app").await.unwrap().spec.unwrap();
     spec.task.as_mut().unwrap().force_update += 1;
     spec.update = Some(Default::default());
@@ -67,7 +67,7 @@ async fn a_secret_reaches_the_tasks_that_name_it_and_no_disk() {
     })
     .await;
     eventually("new tasks on both nodes", || async {
-        let now = two.machine.running();
+        let now = two.host.running();
         let all_new = !now.is_empty() && now.iter().all(|task| !before.contains(task));
         (all_new && one.running_tasks().await == Some(4)).then_some(())
     })
@@ -75,11 +75,11 @@ async fn a_secret_reaches_the_tasks_that_name_it_and_no_disk() {
     assert_eq!(handed(&two), value);
     assert!(!is_on_disk(&two));
     one.client().await.remove_service(RemoveServiceRequest { r#ref: "app".into() }).await.unwrap();
-    eventually("no running container", || async { two.machine.running().is_empty().then_some(()) }).await;
+    eventually("no running container", || async { two.host.running().is_empty().then_some(()) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_version_is_told_by_a_signal_or_by_new_tasks() {
+async fn secret_update_signals_or_replaces_tasks() {
     let mut node = TestNode::start("one");
     node.init().await;
     create(&node, "db").await;
@@ -89,37 +89,38 @@ async fn a_new_version_is_told_by_a_signal_or_by_new_tasks() {
         node.client().await.create_service(CreateServiceRequest { spec: Some(spec) }).await.unwrap();
     }
     eventually("two running tasks", || async { (node.running_tasks().await == Some(2)).then_some(()) }).await;
-    let before = node.machine.running();
+    let before = node.host.running();
     let request = |data: &str, on_change: &str| {
         let (data, on_change) = (data.as_bytes().to_vec().into(), on_change.into());
         UpdateBlobRequest { kind: BlobKind::Secret.into(), r#ref: "db".into(), data, on_change, ..Default::default() }
     };
     node.client().await.update_blob(request("new", "")).await.unwrap();
-    let machine = node.machine.clone();
-    let told = |wanted: usize, value: &'static str| {
-        let running = machine.containers().into_iter().filter(|(_, container)| container.running);
+    let host = node.host.clone();
+    let updated_tasks = |signal_count: usize, value: &'static str| {
+        let running = host.containers().into_iter().filter(|(_, container)| container.running);
         let running: Vec<_> = running.collect();
         let all_new = running.len() == 2 && running.iter().all(|(_, container)| container.blobs[0].data == value);
         let signals: Vec<_> = running.iter().flat_map(|(_, container)| container.signals.clone()).collect();
-        (all_new && signals == vec!["HUP"; wanted]).then(|| running.into_iter().map(|(id, _)| id).collect::<Vec<_>>())
+        (all_new && signals == vec!["HUP"; signal_count])
+            .then(|| running.into_iter().map(|(id, _)| id).collect::<Vec<_>>())
     };
-    let after = eventually("the new version", || async { told(1, "new") }).await;
+    let after = eventually("the new version", || async { updated_tasks(1, "new") }).await;
     assert_eq!(before.iter().filter(|task| after.contains(task)).count(), 1, "one goes on, one is another");
 
-    // What comes while the agent is away is told when it is back, once.
+    // An update that arrives while the agent is down is signalled once after it restarts.
     node.kill();
     node.run();
     eventually("the agent", || async { (node.running_tasks().await == Some(2)).then_some(()) }).await;
     node.client().await.update_blob(request("newer", "")).await.unwrap();
-    let before = eventually("the newer version", || async { told(2, "newer") }).await;
+    let before = eventually("the newer version", || async { updated_tasks(2, "newer") }).await;
 
-    // This time both are told, and nobody is replaced.
+    // This time both tasks are signalled, and neither is replaced.
     node.client().await.update_blob(request("newest", "signal=HUP")).await.unwrap();
-    assert_eq!(eventually("the newest version", || async { told(4, "newest") }).await, before);
+    assert_eq!(eventually("the newest version", || async { updated_tasks(4, "newest") }).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_password_is_on_no_disk_and_another_replaces_no_task() {
+async fn registry_password_stays_off_disk_and_its_change_replaces_no_task() {
     let mut node = TestNode::start("login");
     node.init().await;
     let header = |password: &str| URL_SAFE.encode(format!(r#"{{"username":"me","password":"{password}"}}"#));
@@ -128,25 +129,25 @@ async fn a_registry_password_is_on_no_disk_and_another_replaces_no_task() {
         spec
     };
     let request = CreateServiceRequest { spec: Some(with_login(service("app", 2), "one")) };
-    let made = node.client().await.create_service(request).await.unwrap().service.unwrap();
+    let created = node.client().await.create_service(request).await.unwrap().service.unwrap();
     eventually("two running tasks", || async { (node.running_tasks().await == Some(2)).then_some(()) }).await;
     let pulled = |node: &TestNode| -> BTreeMap<String, String> {
-        let containers = node.machine.containers().into_iter().filter(|(_, container)| container.running);
+        let containers = node.host.containers().into_iter().filter(|(_, container)| container.running);
         containers.map(|(task, container)| (task.to_string(), container.registry_auth)).collect()
     };
     let before = pulled(&node);
     assert!(before.values().all(|auth| *auth == header("one")), "{before:?}");
-    let stored = made.spec.clone().unwrap();
+    let stored = created.spec.clone().unwrap();
     assert_eq!(stored.task.as_ref().unwrap().container.as_ref().unwrap().registry_auth, "");
     let request = UpdateServiceRequest {
         r#ref: "app".into(),
-        version: made.meta.unwrap().version,
+        version: created.meta.unwrap().version,
         spec: Some(with_login(stored.clone(), "two")),
         ..UpdateServiceRequest::default()
     };
     let changed = node.client().await.update_service(request).await.unwrap().service.unwrap();
     assert_eq!((changed.spec.as_ref(), changed.previous_spec), (Some(&stored), None), "nothing to update");
-    // The next task pulls with the other password, and those that run stay.
+    // The next task pulls with the new password; running tasks are not replaced.
     let mut spec = stored;
     spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService { replicas: 3 }));
     let version = changed.meta.unwrap().version;

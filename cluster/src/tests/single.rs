@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::lab::{TestNode, eventually, files, is_ready, service};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_makes_a_swarm_runs_a_service_and_leaves() {
+async fn single_node_inits_swarm_runs_service_and_leaves() {
     let mut node = TestNode::start("one");
     let client = node.client().await;
     let refused = client.list_services(ListServicesRequest {}).await.unwrap_err();
@@ -24,8 +24,8 @@ async fn a_node_makes_a_swarm_runs_a_service_and_leaves() {
     assert_eq!(refused.message(), "minimum heartbeat time period must be: 500ms");
 
     node.init().await;
-    let again = InitRequest { listen_addr: node.addr.clone(), ..InitRequest::default() };
-    let refused = client.init(again).await.unwrap_err();
+    let second_init = InitRequest { listen_addr: node.addr.clone(), ..InitRequest::default() };
+    let refused = client.init(second_init).await.unwrap_err();
     assert!(refused.message().starts_with("This node is already part of a swarm."), "{refused:?}");
     let (worker, manager) = node.tokens().await;
     assert!(worker.starts_with("SWMTKN-1-") && manager.starts_with("SWMTKN-1-") && worker != manager);
@@ -33,7 +33,7 @@ async fn a_node_makes_a_swarm_runs_a_service_and_leaves() {
 
     node.create_service("web", 3).await.unwrap();
     eventually("three running tasks", || async { (node.running_tasks().await == Some(3)).then_some(()) }).await;
-    assert_eq!(node.machine.running().len(), 3);
+    assert_eq!(node.host.running().len(), 3);
     let networks = client.list_networks(ListNetworksRequest {}).await.unwrap().networks;
     assert_eq!(networks.len(), 1);
     assert!(networks[0].spec.as_ref().unwrap().ingress);
@@ -44,13 +44,13 @@ async fn a_node_makes_a_swarm_runs_a_service_and_leaves() {
     assert!(refused.message().contains("Removing the last manager erases all current state"), "{refused:?}");
     node.leave(true).await.unwrap();
     node.ended().await.unwrap();
-    assert!(node.machine.running().is_empty());
+    assert!(node.host.running().is_empty());
     assert!(!is_joined(&node.root()));
     assert_eq!(files(&node.root()), [node.root().join("swarm.lock")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_stays_is_there_for_the_next_swarm() {
+async fn persistent_agent_can_init_new_swarm_after_leaving() {
     let mut node = TestNode::start("one");
     node.client().await;
     node.stop().await.unwrap();
@@ -61,7 +61,7 @@ async fn an_agent_that_stays_is_there_for_the_next_swarm() {
             node.create_service("web", 1).await.unwrap();
             eventually("a running task", || async { (node.running_tasks().await == Some(1)).then_some(()) }).await;
             node.leave(true).await.unwrap();
-            assert!(node.machine.running().is_empty() && !is_joined(&node.root()));
+            assert!(node.host.running().is_empty() && !is_joined(&node.root()));
         }
         stop.cancel();
     };
@@ -71,11 +71,11 @@ async fn an_agent_that_stays_is_there_for_the_next_swarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_is_created_updated_and_removed_in_dockers_words() {
+async fn service_create_update_and_remove_use_docker_error_messages() {
     let node = TestNode::start("one");
     node.init().await;
     let client = node.client().await;
-    let made = node.create_service("web", 1).await.unwrap();
+    let created = node.create_service("web", 1).await.unwrap();
     let refused = node.create_service("web", 1).await.unwrap_err();
     assert!(
         refused.message().starts_with("name conflicts with an existing object: service web already exists: "),
@@ -89,7 +89,7 @@ async fn a_service_is_created_updated_and_removed_in_dockers_words() {
         (node.running_tasks().await == Some(1)).then_some(stored)
     })
     .await;
-    assert_eq!(stored.id, made.id);
+    assert_eq!(stored.id, created.id);
     let version = stored.meta.unwrap().version;
     let mut spec = service("web", 2);
     let request = |version, spec| UpdateServiceRequest { r#ref: "web".into(), version, spec, ..Default::default() };
@@ -109,30 +109,30 @@ async fn a_service_is_created_updated_and_removed_in_dockers_words() {
     let refused = client.get_service(GetServiceRequest { r#ref: "web".into() }).await.unwrap_err();
     assert_eq!(refused.message(), "service web not found");
     client.create_service(CreateServiceRequest { spec: Some(service("web", 0)) }).await.unwrap();
-    eventually("no running container", || async { node.machine.running().is_empty().then_some(()) }).await;
+    eventually("no running container", || async { node.host.running().is_empty().then_some(()) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_agent_finds_everything_again() {
+async fn killed_agent_recovers_state_and_adopts_containers() {
     let mut node = TestNode::start("one");
     node.init().await;
-    let made = node.create_service("web", 2).await.unwrap();
+    let created = node.create_service("web", 2).await.unwrap();
     eventually("two running tasks", || async { (node.running_tasks().await == Some(2)).then_some(()) }).await;
-    let (id, before) = (node.id().await, node.machine.running());
+    let (id, before) = (node.id().await, node.host.running());
     node.kill();
-    assert_eq!(node.machine.running(), before, "containers do not need the agent");
+    assert_eq!(node.host.running(), before, "containers do not need the agent");
     node.run();
     let found = eventually("the service", || async { node.service("web").await.ok() }).await;
-    assert_eq!((found.id, found.spec), (made.id, made.spec));
+    assert_eq!((found.id, found.spec), (created.id, created.spec));
     assert_eq!(node.id().await, id);
     eventually("two running tasks", || async { (node.running_tasks().await == Some(2)).then_some(()) }).await;
-    assert_eq!(node.machine.running(), before, "adopted, not made anew");
+    assert_eq!(node.host.running(), before, "adopted, not made anew");
     node.stop().await.unwrap();
-    assert_eq!(node.machine.running(), before);
+    assert_eq!(node.host.running(), before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_root_has_one_agent_and_without_one_the_client_says_so() {
+async fn second_agent_is_rejected_and_client_reports_missing_agent() {
     let mut node = TestNode::start("one");
     node.client().await;
     let second = run_until(node.config(), CancellationToken::new()).await;
@@ -143,7 +143,7 @@ async fn a_root_has_one_agent_and_without_one_the_client_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_larger_than_one_change_may_be_survives_a_forced_new_swarm() {
+async fn force_new_cluster_preserves_state_larger_than_one_transaction() {
     let node = TestNode::start("one");
     node.init().await;
     let names: Vec<String> = (0..10).map(|index| format!("large{index}")).collect();
@@ -163,7 +163,7 @@ async fn a_state_larger_than_one_change_may_be_survives_a_forced_new_swarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_cannot_use_its_directory_says_so_and_tries_again() {
+async fn worker_with_unusable_state_directory_reports_error_and_retries() {
     let mut node = TestNode::start("one");
     node.init().await;
     node.stop().await.unwrap();

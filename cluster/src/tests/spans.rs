@@ -9,11 +9,11 @@ use tracing::{Dispatch, Level};
 
 use super::lab::{TestNode, eventually};
 
-/// While only one is listening, tracing asks whoever meets a place in the code first whether it is of interest, and that
-/// may be another test's thread, on which nobody listens.
+/// A second dispatcher. With only one, tracing caches a callsite's interest from the first thread to reach it, which may be another test's
+/// thread without a subscriber.
 static ANOTHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
 
-/// What was logged, as a person reads it.
+/// Captured log output, as formatted text.
 #[derive(Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -29,7 +29,7 @@ impl Write for Log {
 }
 
 impl Log {
-    /// Takes what the swarm says, from the decisions on.
+    /// A dispatcher that captures the swarm's log, down to the level of its decisions.
     pub(crate) fn dispatch(&self) -> Dispatch {
         LazyLock::force(&ANOTHER);
         let writer = self.clone();
@@ -41,23 +41,23 @@ impl Log {
         Dispatch::new(subscriber)
     }
 
-    /// The lines that have all of these words.
-    pub(crate) fn lines(&self, words: &[&str]) -> Vec<String> {
+    /// The lines that contain all of `needles`.
+    pub(crate) fn lines(&self, needles: &[&str]) -> Vec<String> {
         let text = String::from_utf8(self.0.lock().unwrap().clone()).unwrap();
-        let told = |line: &&str| words.iter().all(|word| line.contains(word));
-        text.lines().filter(told).map(str::to_owned).collect()
+        let is_match = |line: &&str| needles.iter().all(|needle| line.contains(needle));
+        text.lines().filter(is_match).map(str::to_owned).collect()
     }
 
-    pub(crate) async fn until_said(&self, words: &[&str]) -> Vec<String> {
-        eventually(&format!("a line with {words:?}"), || async {
-            Some(self.lines(words)).filter(|lines| !lines.is_empty())
+    pub(crate) async fn until_said(&self, needles: &[&str]) -> Vec<String> {
+        eventually(&format!("a line with {needles:?}"), || async {
+            Some(self.lines(needles)).filter(|lines| !lines.is_empty())
         })
         .await
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_task_can_be_followed_by_its_id_through_every_part() {
+async fn task_id_appears_in_log_spans_of_every_swarm_component() {
     let log = Log::default();
     let node = TestNode::start_heard("one", log.dispatch());
     node.init().await;
@@ -68,24 +68,24 @@ async fn one_task_can_be_followed_by_its_id_through_every_part() {
     let (followed, other) = (&tasks[0].id, &tasks[1].id);
     client.remove_service(RemoveServiceRequest { r#ref: service.id }).await.unwrap();
     let task = format!("task.id={followed}");
-    for words in [
-        ["brain.name=\"orchestrator\"", "skep_cluster::reconciler: decided"],
-        ["brain.name=\"allocator\"", "skep_cluster::reconciler: decided"],
-        ["brain.name=\"scheduler\"", "skep_cluster::reconciler: decided"],
+    for needles in [
+        ["reconciler.name=\"orchestrator\"", "skep_cluster::reconciler: decided"],
+        ["reconciler.name=\"allocator\"", "skep_cluster::reconciler: decided"],
+        ["reconciler.name=\"scheduler\"", "skep_cluster::reconciler: decided"],
         ["skep_cluster::dispatcher::feeds: sent to its node", "remove=false"],
         ["skep_cluster::agent::task: task", "state=Preparing"],
         ["skep_cluster::dispatcher: its node reports", "state=Some(Running)"],
         ["skep_cluster::agent::task: task", "state=Shutdown"],
         ["skep_cluster::dispatcher::feeds: sent to its node", "remove=true"],
     ] {
-        // Each part says it within a span of this task, and of no other.
-        let lines = log.until_said(&[words[0], words[1], "task{", &task]).await;
+        // Each component logs within this task's span, and no other task's.
+        let lines = log.until_said(&[needles[0], needles[1], "task{", &task]).await;
         assert!(lines.iter().all(|line| !line.contains(other.as_str())), "{lines:#?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_says_what_was_asked_and_by_whom() {
+async fn request_log_span_names_method_and_caller() {
     let log = Log::default();
     let manager = TestNode::start_heard("m1", log.dispatch());
     manager.init().await;
@@ -93,11 +93,11 @@ async fn a_request_says_what_was_asked_and_by_whom() {
     let worker = TestNode::start("w1");
     worker.join(&token, &manager).await.unwrap();
     manager.create_service("web", 1).await.unwrap();
-    let own = format!("node.id=\"{}\"", manager.id().await);
-    // At the manager's own socket.
+    let manager_field = format!("node.id=\"{}\"", manager.id().await);
+    // A request on the manager's local socket.
     log.until_said(&[
         "request{method=\"/skep.v1.Control/CreateService\"",
-        &own,
+        &manager_field,
         "skep_cluster::control::group_commit: committed",
     ])
     .await;

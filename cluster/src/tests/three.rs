@@ -22,7 +22,7 @@ async fn leader(nodes: &[TestNode]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_is_killed_and_then_all_of_them() {
+async fn swarm_state_survives_killing_leader_and_then_all_managers() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     let listed = eventually("three reachable managers", || async {
         let listed = nodes[2].nodes().await.ok()?;
@@ -37,11 +37,12 @@ async fn the_leader_is_killed_and_then_all_of_them() {
     let first = leader(&nodes).await;
     nodes[first].kill();
     let rest: Vec<&TestNode> = nodes.iter().enumerate().filter(|(i, _)| *i != first).map(|(_, node)| node).collect();
-    // No error meanwhile: the request waits for the next leader.
+    // The request waits for the next leader instead of failing.
     rest[0].create_service("second", 1).await.unwrap();
     let web = rest[1].service("web").await.unwrap();
     nodes[first].run();
-    let back = eventually("the killed one sees it", || async { nodes[first].service("second").await.ok() }).await;
+    let second_service =
+        eventually("the killed one sees it", || async { nodes[first].service("second").await.ok() }).await;
 
     for node in &mut nodes {
         node.kill();
@@ -51,10 +52,10 @@ async fn the_leader_is_killed_and_then_all_of_them() {
     }
     let web_again = eventually("the services", || async { nodes[0].service("web").await.ok() }).await;
     assert_eq!((web_again.id, web_again.spec), (web.id, web.spec));
-    assert_eq!(nodes[1].service("second").await.unwrap().spec, back.spec);
-    let again = nodes[2].nodes().await.unwrap();
+    assert_eq!(nodes[1].service("second").await.unwrap().spec, second_service.spec);
+    let relisted = nodes[2].nodes().await.unwrap();
     let ids = |nodes: &[crate::api::Node]| nodes.iter().map(|node| node.id.clone()).collect::<Vec<_>>();
-    assert_eq!(ids(&again), ids(&listed));
+    assert_eq!(ids(&relisted), ids(&listed));
 }
 
 fn are_reachable(listed: &[crate::api::Node], count: usize) -> Option<()> {
@@ -100,14 +101,14 @@ async fn promoted_after_the_snapshot() -> Vec<TestNode> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_managers_come_back_from_a_snapshot_in_which_they_were_none() {
+async fn managers_restart_from_snapshot_that_predates_their_promotion() {
     let mut nodes = promoted_after_the_snapshot().await;
     eventually("running tasks", || async { (nodes[0].running_tasks().await == Some(8)).then_some(()) }).await;
     let raft_files: Vec<_> = nodes.iter().map(|node| node.root().join("swarm/raft/log")).collect();
     for node in &mut nodes {
         node.kill();
     }
-    // The leader of before at first hears of nobody.
+    // Start the previous leader first, so that it initially reaches no other manager.
     nodes[0].run();
     tokio::time::sleep(Duration::from_secs(2)).await;
     nodes[1].run();
@@ -121,7 +122,7 @@ async fn all_managers_come_back_from_a_snapshot_in_which_they_were_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_with_a_damaged_file_is_one_again_once_it_was_demoted_and_promoted() {
+async fn manager_with_corrupt_raft_file_recovers_by_demote_and_promote() {
     let mut nodes = promoted_after_the_snapshot().await;
     let id = nodes[0].id().await;
     for file in ["swarm/raft/snapshot", "swarm/raft/log"] {
@@ -139,11 +140,11 @@ async fn a_manager_with_a_damaged_file_is_one_again_once_it_was_demoted_and_prom
         damaged[20] ^= 1;
         std::fs::write(&path, damaged).unwrap();
         nodes[0].run();
-        let told = eventually("the damage to be told", || async {
+        let reported = eventually("the damage to be told", || async {
             Some(nodes[0].info().await.error).filter(|error| error.contains("damaged"))
         })
         .await;
-        assert!(told.contains("skep node demote"), "{told}");
+        assert!(reported.contains("skep node demote"), "{reported}");
         eventually("another manager to answer in its place", || async {
             nodes[0].service("web").await.inspect_err(|error| eprintln!("{error}")).ok()
         })
@@ -162,7 +163,7 @@ async fn a_manager_with_a_damaged_file_is_one_again_once_it_was_demoted_and_prom
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn managers_vote_for_one_whom_their_snapshot_has_as_a_worker() {
+async fn managers_elect_node_that_is_worker_in_their_snapshot() {
     let mut nodes = promoted_after_the_snapshot().await;
     let first = nodes[0].id().await;
     set_role(&nodes[0], &first, NodeRole::Worker).await.unwrap();
@@ -182,17 +183,17 @@ async fn managers_vote_for_one_whom_their_snapshot_has_as_a_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_there_is_an_error_and_no_hang() {
+async fn requests_fail_without_hanging_when_quorum_is_lost() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     nodes[1].kill();
     nodes[2].kill();
-    let words = "The swarm does not have a leader. It's possible that too few managers are online. \
+    let expected = "The swarm does not have a leader. It's possible that too few managers are online. \
                  Make sure more than half of the managers are online. If they are lost for good, run \
                  \"skep swarm recover\" on one that is left.";
     let refused = nodes[0].create_service("web", 1).await.unwrap_err();
-    assert_eq!(refused.message(), words);
+    assert_eq!(refused.message(), expected);
     let refused = nodes[0].nodes().await.unwrap_err();
-    assert_eq!(refused.message(), words);
+    assert_eq!(refused.message(), expected);
     let found = nodes[0].client().await.quorum(QuorumRequest {}).await.unwrap().managers;
     assert_eq!((found.len(), &*found[0].node_id, &*found[0].hostname), (3, &*nodes[0].id().await, "m1"));
     assert!(
@@ -203,20 +204,20 @@ async fn without_a_majority_there_is_an_error_and_no_hang() {
     eventually("a write with two of three", || async {
         match nodes[0].create_service("web", 1).await {
             Ok(_) => Some(()),
-            // One that nobody could answer any more may have been in the log, and counts now.
+            // An earlier request that got no response may have reached the log, and is committed now.
             Err(refused) => refused.message().contains("name conflicts").then_some(()),
         }
     })
     .await;
     eventually("both to know as much", || async {
         let found = nodes[0].client().await.quorum(QuorumRequest {}).await.ok()?.managers;
-        let answering: Vec<_> = found.iter().filter(|manager| manager.silence.is_empty()).collect();
-        let is_one_ahead = answering.iter().any(|manager| manager.newest != answering[0].newest);
-        (answering.len() == 2 && !is_one_ahead && answering.iter().any(|manager| manager.leads)).then_some(())
+        let responding: Vec<_> = found.iter().filter(|manager| manager.silence.is_empty()).collect();
+        let is_one_ahead = responding.iter().any(|manager| manager.newest != responding[0].newest);
+        (responding.len() == 2 && !is_one_ahead && responding.iter().any(|manager| manager.leads)).then_some(())
     })
     .await;
 
-    // The majority is lost for good: one manager begins a new swarm with all that it knows.
+    // The quorum is lost permanently: one manager forces a new cluster from its state.
     nodes[1].kill();
     nodes[0].kill();
     nodes[0].run();
@@ -237,7 +238,7 @@ async fn without_a_majority_there_is_an_error_and_no_hang() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_slept_through_its_demotion_and_promotion_begins_anew() {
+async fn manager_demoted_and_promoted_while_down_rejoins_as_new_raft_member() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     let id = nodes[2].id().await;
     let raft_id = |node: crate::api::Node| node.manager_status.map(|status| status.raft_id);
@@ -252,23 +253,23 @@ async fn a_manager_that_slept_through_its_demotion_and_promotion_begins_anew() {
         nodes[0].node(&id).await.and_then(raft_id).filter(|raft_id| *raft_id != before)
     })
     .await;
-    // Its vote counts.
+    // The rejoined manager counts towards the quorum.
     nodes[1].kill();
     eventually("a write", || async { nodes[2].create_service("web", 1).await.ok() }).await;
     assert!(nodes[0].service("web").await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_leaves_tells_the_others_and_says_when_it_could_not() {
+async fn leaving_leader_removes_itself_from_raft_or_warns_without_quorum() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     let first = leader(&nodes).await;
     let id = nodes[first].id().await;
     assert_eq!(nodes[first].leave(true).await.unwrap(), None);
     nodes[first].ended().await.unwrap();
     let others: Vec<usize> = (0..3).filter(|index| *index != first).collect();
-    let left = eventually("it is out", || async { nodes[others[0]].node(&id).await }).await;
-    assert!(left.manager_status.is_none(), "{left:?}");
-    // Two voters are left: with one of them gone nobody can be told.
+    let departed = eventually("it is out", || async { nodes[others[0]].node(&id).await }).await;
+    assert!(departed.manager_status.is_none(), "{departed:?}");
+    // Two voters remain, so with one of them down the departure cannot be committed.
     nodes[others[1]].kill();
     let id = nodes[others[0]].id().await;
     let warning = nodes[others[0]].leave(true).await.unwrap().unwrap();
@@ -313,23 +314,23 @@ async fn nodes_join_are_promoted_demoted_and_removed() {
     let refused = set_role(&worker, &id, NodeRole::Worker).await.unwrap_err();
     assert!(refused.message().starts_with("attempting to demote the last manager of the swarm: promote"), "{refused}");
 
-    // Back up under a new raft number, and the other one down.
+    // Promote the first node again, with a new Raft ID, and demote the other.
     set_role(&worker, &first, NodeRole::Manager).await.unwrap();
-    // Neither waits for what the one before has begun: the vote of the one, the end of the other's.
+    // Neither call waits for the previous change to finish: one node gaining its vote, the other losing it.
     set_role(&worker, &id, NodeRole::Worker).await.unwrap();
     let refused = manager.client().await.remove_node(RemoveNodeRequest { r#ref: id.clone(), force: false }).await;
-    let words = format!("node {id} is not down and can't be removed: ");
-    assert!(refused.unwrap_err().message().starts_with(&words));
+    let expected = format!("node {id} is not down and can't be removed: ");
+    assert!(refused.unwrap_err().message().starts_with(&expected));
     worker.leave(false).await.unwrap();
     worker.ended().await.unwrap();
-    let left = manager.node(&id).await.unwrap().status.unwrap();
-    assert_eq!((left.state(), left.message.as_str()), (NodeState::Down, "the node left the swarm"));
+    let departed = manager.node(&id).await.unwrap().status.unwrap();
+    assert_eq!((departed.state(), departed.message.as_str()), (NodeState::Down, "the node left the swarm"));
     manager.client().await.remove_node(remove).await.unwrap();
     assert!(manager.node(&id).await.is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_demoted_can_be_removed_or_leave_at_once() {
+async fn demoted_node_can_be_removed_or_leave_immediately() {
     let mut nodes = swarm(&["m1", "m2", "m3", "m4"]).await;
     let (dead, alive) = (nodes[3].id().await, nodes[2].id().await);
     nodes[3].kill();
@@ -341,21 +342,21 @@ async fn who_is_demoted_can_be_removed_or_leave_at_once() {
     set_role(&nodes[0], &alive, NodeRole::Worker).await.unwrap();
     assert_eq!(nodes[2].leave(false).await.unwrap(), None);
     nodes[2].ended().await.unwrap();
-    let left = nodes[0].node(&alive).await.unwrap();
-    assert_eq!((left.role(), left.status.unwrap().state()), (NodeRole::Worker, NodeState::Down));
+    let departed = nodes[0].node(&alive).await.unwrap();
+    assert_eq!((departed.role(), departed.status.unwrap().state()), (NodeRole::Worker, NodeState::Down));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_write_is_refused_while_the_leader_is_demoted() {
+async fn writes_succeed_while_leader_is_demoted() {
     let nodes = swarm(&["m1", "m2", "m3"]).await;
     eventually("three reachable managers", || async { are_reachable(&nodes[2].nodes().await.ok()?, 3) }).await;
     let leader = leader(&nodes).await;
-    let (asked, other) = (&nodes[(leader + 1) % 3], &nodes[(leader + 2) % 3]);
+    let (writer, other) = (&nodes[(leader + 1) % 3], &nodes[(leader + 2) % 3]);
     let id = nodes[leader].id().await;
     set_role(other, &id, NodeRole::Worker).await.unwrap();
     for number in 0.. {
-        asked.create_service(&format!("s{number}"), 1).await.unwrap();
-        let node = asked.node(&id).await.unwrap();
+        writer.create_service(&format!("s{number}"), 1).await.unwrap();
+        let node = writer.node(&id).await.unwrap();
         if node.role() == NodeRole::Worker && node.manager_status.is_none() {
             break;
         }
@@ -363,36 +364,36 @@ async fn no_write_is_refused_while_the_leader_is_demoted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_five_managers_two_may_fail_and_a_third_may_not() {
+async fn five_managers_tolerate_two_failures_but_not_three() {
     let mut nodes = swarm(&["m1", "m2", "m3", "m4", "m5"]).await;
     eventually("five reachable managers", || async { are_reachable(&nodes[4].nodes().await.ok()?, 5) }).await;
     nodes[0].create_service("web", 5).await.unwrap();
     eventually("five running tasks", || async { (nodes[0].running_tasks().await == Some(5)).then_some(()) }).await;
 
-    // The leader, and then the one that follows it.
-    for (round, name) in ["second", "third"].into_iter().enumerate() {
+    // Kill the leader, and then its successor.
+    for (iteration, name) in ["second", "third"].into_iter().enumerate() {
         let lost = leader(&nodes).await;
         nodes[lost].kill();
         let rest = (0..5).find(|index| *index != lost && nodes[*index].is_running()).unwrap();
         eventually("a write", || async { nodes[rest].create_service(name, 1).await.ok() }).await;
-        assert_eq!(nodes.iter().filter(|node| node.is_running()).count(), 4 - round);
+        assert_eq!(nodes.iter().filter(|node| node.is_running()).count(), 4 - iteration);
     }
     let running: Vec<usize> = (0..5).filter(|index| nodes[*index].is_running()).collect();
-    let asked = running[0];
+    let survivor = running[0];
     nodes[running[1]].kill();
-    let refused = nodes[asked].create_service("fourth", 1).await.unwrap_err();
+    let refused = nodes[survivor].create_service("fourth", 1).await.unwrap_err();
     assert!(refused.message().starts_with("The swarm does not have a leader."), "{refused:?}");
-    let back = (0..5).find(|index| !nodes[*index].is_running()).unwrap();
-    nodes[back].run();
-    eventually("a write", || async { nodes[asked].create_service("fifth", 1).await.ok() }).await;
+    let restarted = (0..5).find(|index| !nodes[*index].is_running()).unwrap();
+    nodes[restarted].run();
+    eventually("a write", || async { nodes[survivor].create_service("fifth", 1).await.ok() }).await;
     for name in ["web", "second", "third", "fifth"] {
-        assert!(nodes[back].service(name).await.is_ok(), "{name}");
+        assert!(nodes[restarted].service(name).await.is_ok(), "{name}");
     }
 }
 
-/// A manager that had lost its own network would have them as unknown for half a minute.
+/// A manager that had lost its own network would instead list the workers as unknown for 30 seconds.
 #[tokio::test(flavor = "multi_thread")]
-async fn both_workers_of_a_manager_may_end_at_once() {
+async fn both_workers_exiting_at_once_are_marked_down() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let (token, _) = manager.tokens().await;
@@ -415,7 +416,7 @@ async fn both_workers_of_a_manager_may_end_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_of_old_that_is_promoted_before_it_returns_begins_anew() {
+async fn old_manager_promoted_after_force_new_cluster_gets_new_raft_id() {
     let mut nodes = swarm(&["m1", "m2"]).await;
     let id = nodes[1].id().await;
     let raft_id = |node: Node| node.manager_status.map(|status| status.raft_id);
@@ -431,7 +432,7 @@ async fn a_manager_of_old_that_is_promoted_before_it_returns_begins_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_need_not_reach_the_address_that_it_advertises() {
+async fn manager_need_not_reach_its_advertised_address() {
     let manager = TestNode::start("m1");
     let request = InitRequest {
         listen_addr: manager.addr.clone(),

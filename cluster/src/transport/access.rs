@@ -19,7 +19,7 @@ pub(crate) enum Access {
 pub(crate) enum HandledBy {
     /// The manager that received the request.
     Here,
-    /// The leader: others pass the request on.
+    /// The leader; other managers forward the request.
     Leader,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
             (Access::Manager, HandledBy::Here, Failover::Nobody)
         }
         ("Images", "Tell" | "Seek" | "Authorize") => (Access::Node, HandledBy::Leader, Failover::Nobody),
-        // By every node, at a port of its own.
+        // Served by every node, on a separate port.
         ("Layers", "Fetch") | ("NodeVolumes", "Transfer") => (Access::Node, HandledBy::Here, Failover::Nobody),
         ("Moves", "TellAddress")
         | ("NodeVolumes", "RunStep" | "Maintain")
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_of_the_protocol_has_a_rule_and_nothing_else_has() {
+    fn access_table_covers_exactly_the_remote_grpc_methods() {
         let files = std::fs::read_dir("proto").unwrap().map(|entry| entry.unwrap().path());
         let descriptors = protox::compile(files, ["proto"]).unwrap();
         let mut methods = 0;
@@ -128,7 +128,7 @@ mod tests {
             assert_eq!(access_rule_for_method(&format!("/skep.v1.{}/Unlisted", service.name())), None);
             for method in &service.method {
                 let path = format!("/skep.v1.{}/{}", service.name(), method.name());
-                // The node's own affairs are served on its unix socket alone.
+                // The `Local` service is served only on the node's unix socket.
                 assert_eq!(access_rule_for_method(&path).is_some(), service.name() != "Local", "{path}");
                 methods += 1;
             }
@@ -138,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn another_manager_stands_in_by_the_table_and_not_by_a_name() {
+    fn manager_failover_is_decided_by_access_table_not_method_name() {
         assert!(allows_failover("/skep.v1.Control/ListNodes"));
         assert!(!allows_failover("/skep.v1.Control/RemoveNode") && !allows_failover("/skep.v1.Control/GetOrCreate"));
     }
 
     #[test]
-    fn a_certificate_is_needed_for_all_but_the_first_certificate() {
+    fn grpc_methods_need_certificate_and_role_except_for_bootstrap() {
         let open = |path| role_has_access(access_rule_for_method(path).unwrap().0, None);
         assert!(open("/skep.v1.Ca/GetRootCa") && open("/skep.v1.Ca/IssueCertificate"));
         assert!(!open("/skep.v1.Dispatcher/Session") && !open("/skep.v1.Control/ListNodes"));

@@ -7,7 +7,7 @@ use super::WireError;
 
 const HOSTS: &str = "/etc/hosts";
 
-/// `IP`, `IP:PORT`, `[IP6]:PORT`, or the same with a name of the hosts file; without a port `default_port` is meant.
+/// Parses `IP`, `IP:PORT`, `[IP6]:PORT`, or the same with a name from the hosts file. The port defaults to `default_port`.
 ///
 /// # Errors
 /// If it is neither an address nor a name in the hosts file.
@@ -21,7 +21,7 @@ pub(crate) fn join_host_port(host: IpAddr, port: u16) -> String {
     SocketAddr::new(host, port).to_string()
 }
 
-/// The address from which this machine reaches `target`. Connecting a datagram socket sends nothing, and waits for nothing.
+/// The source address that this host uses to reach `target`. Connecting a datagram socket sends no packets and does not block.
 ///
 /// # Errors
 /// If there is no route to `target`.
@@ -50,9 +50,9 @@ fn parse_with_hosts_file(text: &str, default_port: u16, hosts: &str) -> Result<S
 
 fn resolve_from_hosts(name: &str, hosts: &str) -> Option<IpAddr> {
     hosts.lines().find_map(|line| {
-        let mut words = line.split('#').next()?.split_whitespace();
-        let ip = words.next()?.parse().ok()?;
-        words.any(|word| word.eq_ignore_ascii_case(name)).then_some(ip)
+        let mut fields = line.split('#').next()?.split_whitespace();
+        let ip = fields.next()?.parse().ok()?;
+        fields.any(|alias| alias.eq_ignore_ascii_case(name)).then_some(ip)
     })
 }
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_hosts_are_understood_and_other_names_refused() {
+    fn manager_address_accepts_ips_and_hosts_file_names_only() {
         let hosts = "127.0.0.1 localhost\n10.0.0.7 manager1 m1 # first\n";
         let check = |text: &str| parse_with_hosts_file(text, 2377, hosts).map(|a| a.to_string()).ok();
         assert_eq!(check("10.1.2.3").as_deref(), Some("10.1.2.3:2377"));

@@ -13,14 +13,14 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 /// A pool of permits. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct EvictingLimiter {
-    taken: Arc<Mutex<LimiterState>>,
+    state: Arc<Mutex<LimiterState>>,
     max: usize,
 }
 
 #[derive(Debug, Default)]
 struct LimiterState {
     next: u64,
-    guests: BTreeMap<u64, PermitHolder>,
+    holders: BTreeMap<u64, PermitHolder>,
 }
 
 #[derive(Debug)]
@@ -33,30 +33,30 @@ struct PermitHolder {
 #[derive(Debug)]
 pub(crate) struct EvictablePermit {
     number: u64,
-    taken: Arc<Mutex<LimiterState>>,
+    state: Arc<Mutex<LimiterState>>,
     out: CancellationToken,
 }
 
 impl EvictingLimiter {
     /// Creates a pool of `max` permits.
     pub(crate) fn new(max: usize) -> Self {
-        Self { taken: Arc::default(), max }
+        Self { state: Arc::default(), max }
     }
 
     /// Takes a permit, evicting another holder if none is free.
     pub(crate) fn acquire(&self, from: IpAddr) -> EvictablePermit {
-        let mut taken = lock_state(&self.taken);
-        if taken.guests.len() >= self.max
-            && let Some(number) = taken.eviction_candidate()
-            && let Some(guest) = taken.guests.remove(&number)
+        let mut state = lock_state(&self.state);
+        if state.holders.len() >= self.max
+            && let Some(number) = state.eviction_candidate()
+            && let Some(holder) = state.holders.remove(&number)
         {
-            guest.out.cancel();
+            holder.out.cancel();
         }
-        let number = taken.next;
-        taken.next += 1;
+        let number = state.next;
+        state.next += 1;
         let out = CancellationToken::new();
-        taken.guests.insert(number, PermitHolder { from: client_address_prefix(from), out: out.clone() });
-        EvictablePermit { number, taken: self.taken.clone(), out }
+        state.holders.insert(number, PermitHolder { from: client_address_prefix(from), out: out.clone() });
+        EvictablePermit { number, state: self.state.clone(), out }
     }
 }
 
@@ -69,21 +69,21 @@ impl EvictablePermit {
 
 impl Drop for EvictablePermit {
     fn drop(&mut self) {
-        lock_state(&self.taken).guests.remove(&self.number);
+        lock_state(&self.state).holders.remove(&self.number);
     }
 }
 
 impl LimiterState {
     fn eviction_candidate(&self) -> Option<u64> {
-        let mut held: HashMap<IpAddr, usize> = HashMap::new();
-        self.guests.values().for_each(|guest| *held.entry(guest.from).or_default() += 1);
-        let most = held.values().max()?;
-        self.guests.iter().find(|(_, guest)| held.get(&guest.from) == Some(most)).map(|(number, _)| *number)
+        let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+        self.holders.values().for_each(|holder| *counts.entry(holder.from).or_default() += 1);
+        let max_count = counts.values().max()?;
+        self.holders.iter().find(|(_, holder)| counts.get(&holder.from) == Some(max_count)).map(|(number, _)| *number)
     }
 }
 
-fn lock_state(taken: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
-    taken.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_state(state: &Mutex<LimiterState>) -> MutexGuard<'_, LimiterState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The prefix that identifies a client: a single host may own a whole IPv6 /64.
@@ -98,28 +98,28 @@ fn client_address_prefix(from: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn lost(place: &EvictablePermit) -> bool {
-        place.out.is_cancelled()
+    fn lost(permit: &EvictablePermit) -> bool {
+        permit.out.is_cancelled()
     }
 
     #[test]
-    fn who_takes_most_places_makes_room() {
-        let places = EvictingLimiter::new(4);
+    fn handshake_limiter_evicts_client_with_most_permits() {
+        let limiter = EvictingLimiter::new(4);
         let (flood, quiet): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
-        let first = places.acquire(quiet);
-        let mut flooding: Vec<EvictablePermit> = (0..100).map(|_| places.acquire(flood)).collect();
+        let first = limiter.acquire(quiet);
+        let mut flooding: Vec<EvictablePermit> = (0..100).map(|_| limiter.acquire(flood)).collect();
         assert!(!lost(&first), "it was there before, and holds one");
-        assert_eq!(flooding.iter().filter(|place| !lost(place)).count(), 3);
-        let second = places.acquire(quiet);
+        assert_eq!(flooding.iter().filter(|permit| !lost(permit)).count(), 3);
+        let second = limiter.acquire(quiet);
         assert!(!lost(&first) && !lost(&second));
-        assert_eq!(flooding.iter().filter(|place| !lost(place)).count(), 2);
+        assert_eq!(flooding.iter().filter(|permit| !lost(permit)).count(), 2);
         flooding.clear();
         drop(first);
-        assert_eq!(lock_state(&places.taken).guests.len(), 1);
-        // One machine, however many addresses it has.
+        assert_eq!(lock_state(&limiter.state).holders.len(), 1);
+        // Addresses in one IPv6 prefix count as one host.
         let six = |host: u16| IpAddr::from([0x2001, 0xdb8, 0, 1, 0, 0, 0, host]);
-        let many: Vec<EvictablePermit> = (0..9).map(|host| places.acquire(six(host))).collect();
+        let many: Vec<EvictablePermit> = (0..9).map(|host| limiter.acquire(six(host))).collect();
         assert!(!lost(&second));
-        assert_eq!(many.iter().filter(|place| !lost(place)).count(), 3);
+        assert_eq!(many.iter().filter(|permit| !lost(permit)).count(), 3);
     }
 }

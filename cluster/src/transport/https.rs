@@ -42,11 +42,11 @@ pub(crate) async fn post_json(
         .body(Full::new(Bytes::from(json)))
         .map_err(io::Error::other)?;
     let exchange = async move {
-        let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
         Ok::<_, io::Error>((status, body.to_bytes()))
     };
-    // The connection ends with the exchange, which has its only sender.
+    // The connection ends with the exchange, which owns its only sender.
     tokio::join!(exchange, connection).0
 }

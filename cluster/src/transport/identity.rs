@@ -38,7 +38,7 @@ pub enum IdentityError {
     /// It is not X.509.
     #[error("not an X.509 certificate: {0}")]
     Malformed(String),
-    /// A part of the subject is missing or not one we know.
+    /// A part of the subject is missing or unrecognized.
     #[error("the certificate's subject has no valid {0}")]
     Subject(&'static str),
 }

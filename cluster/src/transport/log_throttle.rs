@@ -16,7 +16,7 @@ const KINDS_MAX: usize = 256;
 /// Throttles log messages about recent rejections. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct LogThrottle {
-    told: Arc<Mutex<HashMap<ThrottleKey, LastLogged>>>,
+    entries: Arc<Mutex<HashMap<ThrottleKey, LastLogged>>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -27,35 +27,35 @@ type ThrottleKey = (Option<IpAddr>, String);
 struct LastLogged {
     at: Instant,
     /// How many were suppressed since then.
-    unsaid: u64,
+    suppressed: u64,
 }
 
 impl LogThrottle {
     /// Creates an empty throttle.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { told: Arc::default(), clock }
+        Self { entries: Arc::default(), clock }
     }
 
     /// If a rejection should be logged now, returns how many like it were suppressed since the last one.
     pub(crate) fn should_log(&self, from: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let mut key = (from.map(|from| from.ip()), reason.to_owned());
-        if told.len() >= KINDS_MAX && !told.contains_key(&key) {
-            told.retain(|_, told| now.saturating_duration_since(told.at) < REPEAT_INTERVAL);
-            if told.len() >= KINDS_MAX {
+        if logged.len() >= KINDS_MAX && !logged.contains_key(&key) {
+            logged.retain(|_, logged| now.saturating_duration_since(logged.at) < REPEAT_INTERVAL);
+            if logged.len() >= KINDS_MAX {
                 key = (None, String::new());
             }
         }
-        match told.get_mut(&key) {
+        match logged.get_mut(&key) {
             Some(last) if now.saturating_duration_since(last.at) < REPEAT_INTERVAL => {
-                last.unsaid += 1;
+                last.suppressed += 1;
                 None
             }
             last => {
-                let unsaid = last.map_or(0, |last| last.unsaid);
-                told.insert(key, LastLogged { at: now, unsaid: 0 });
-                Some(unsaid)
+                let suppressed = last.map_or(0, |last| last.suppressed);
+                logged.insert(key, LastLogged { at: now, suppressed: 0 });
+                Some(suppressed)
             }
         }
     }
@@ -67,18 +67,18 @@ mod tests {
     use crate::env::ManualClock;
 
     #[test]
-    fn a_flood_is_one_line_a_minute() {
+    fn log_throttle_emits_repeated_message_once_per_minute() {
         let clock = Arc::new(ManualClock::starting_at(1));
-        let complaints = LogThrottle::new(clock.clone());
+        let throttle = LogThrottle::new(clock.clone());
         let from = |host: u8| Some(SocketAddr::from(([10, 0, 0, host], 1000 + u16::from(host))));
-        assert_eq!(complaints.should_log(from(1), "not TLS"), Some(0));
-        assert_eq!(complaints.should_log(from(1), "not TLS"), None);
-        assert_eq!(complaints.should_log(from(1), "expired"), Some(0));
-        assert_eq!(complaints.should_log(from(2), "not TLS"), Some(0));
+        assert_eq!(throttle.should_log(from(1), "not TLS"), Some(0));
+        assert_eq!(throttle.should_log(from(1), "not TLS"), None);
+        assert_eq!(throttle.should_log(from(1), "expired"), Some(0));
+        assert_eq!(throttle.should_log(from(2), "not TLS"), Some(0));
         clock.advance(REPEAT_INTERVAL);
-        assert_eq!(complaints.should_log(from(1), "not TLS"), Some(1));
-        let told = (0..10_000).filter(|n| complaints.should_log(None, &n.to_string()).is_some()).count();
-        assert!(told <= KINDS_MAX + 1, "{told}");
-        assert!(complaints.told.lock().unwrap().len() <= KINDS_MAX + 1);
+        assert_eq!(throttle.should_log(from(1), "not TLS"), Some(1));
+        let logged = (0..10_000).filter(|n| throttle.should_log(None, &n.to_string()).is_some()).count();
+        assert!(logged <= KINDS_MAX + 1, "{logged}");
+        assert!(throttle.entries.lock().unwrap().len() <= KINDS_MAX + 1);
     }
 }

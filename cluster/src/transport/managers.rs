@@ -26,7 +26,7 @@ pub(crate) struct Managers {
     peers: Arc<Peers>,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    known: Mutex<ManagerList>,
+    list: Mutex<ManagerList>,
 }
 
 impl Managers {
@@ -34,11 +34,11 @@ impl Managers {
     pub(crate) fn new(
         peers: Arc<Peers>,
         node: &str,
-        known: Vec<ManagerPeer>,
+        managers: Vec<ManagerPeer>,
         timing: Timing,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { peers, timing, clock, known: Mutex::new(ManagerList::new(node, known)) }
+        Self { peers, timing, clock, list: Mutex::new(ManagerList::new(node, managers)) }
     }
 
     /// Sets the addresses through which a worker joined, used when no manager answers at its own address. A load
@@ -54,7 +54,7 @@ impl Managers {
     }
 
     fn lock_list(&self) -> MutexGuard<'_, ManagerList> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The connection to the current manager. Fails only if none is known; an unreachable manager is detected on use.
@@ -82,18 +82,18 @@ impl Managers {
     /// cause little delay.
     pub(crate) async fn select_responsive_manager(&self) {
         let next = self.lock_list().addrs_to_try();
-        let asked = next.into_iter().zip(0..).map(|(addr, turn)| {
+        let probes = next.into_iter().zip(0..).map(|(addr, index)| {
             Box::pin(async move {
-                self.clock.sleep(self.timing.scaled_millis(HEAD_START_MS) * turn).await;
+                self.clock.sleep(self.timing.scaled_millis(HEAD_START_MS) * index).await;
                 let mut client = CaClient::new(self.peers.channel(&addr).map_err(drop)?);
                 client.get_root_ca(GetRootCaRequest {}).await.map_err(drop)?;
                 Ok::<_, ()>(addr)
             })
         });
-        let asked: Vec<_> = asked.collect();
-        // With a single one there is nothing to choose.
-        if asked.len() > 1
-            && let Ok(Ok((addr, _))) = self.clock.timeout(self.timing.connect_timeout(), select_ok(asked)).await
+        let probes: Vec<_> = probes.collect();
+        // With a single manager there is no choice.
+        if probes.len() > 1
+            && let Ok(Ok((addr, _))) = self.clock.timeout(self.timing.connect_timeout(), select_ok(probes)).await
         {
             self.lock_list().select_manager(&addr);
         }
@@ -106,13 +106,13 @@ impl Managers {
         let Ok(channel) = self.peers.channel(&first) else { return false };
         let nothing = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
         let mut client = DispatcherClient::new(channel);
-        let told = self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(nothing)).await;
-        let reached = matches!(told, Ok(Ok(_)));
+        let response = self.clock.timeout(self.timing.connect_timeout(), client.update_task_status(nothing)).await;
+        let reached = matches!(response, Ok(Ok(_)));
         if reached {
-            let left = self.lock_list().current_addr();
+            let previous = self.lock_list().current_addr();
             self.lock_list().select_manager(&first);
-            // Or it would be kept open for nothing.
-            left.iter().for_each(|addr| self.peers.drop_connections_to(addr));
+            // Close the connection to the previous manager, which would otherwise stay open unused.
+            previous.iter().for_each(|addr| self.peers.drop_connections_to(addr));
         }
         reached
     }
@@ -147,9 +147,9 @@ struct ManagerList {
 
 impl ManagerList {
     fn new(node: &str, managers: Vec<ManagerPeer>) -> Self {
-        let mut known = Self { node: node.to_owned(), ..Self::default() };
-        known.set_managers(managers);
-        known
+        let mut list = Self { node: node.to_owned(), ..Self::default() };
+        list.set_managers(managers);
+        list
     }
 
     fn set_managers(&mut self, managers: Vec<ManagerPeer>) {
@@ -184,9 +184,9 @@ impl ManagerList {
     }
 
     fn select_manager(&mut self, addr: &str) {
-        let place = self.order.iter().position(|known| known == addr);
-        self.used = place.unwrap_or(self.used);
-        self.detour = self.detours.iter().find(|known| place.is_none() && known.as_str() == addr).cloned();
+        let index = self.order.iter().position(|candidate| candidate == addr);
+        self.used = index.unwrap_or(self.used);
+        self.detour = self.detours.iter().find(|candidate| index.is_none() && candidate.as_str() == addr).cloned();
     }
 
     /// Moves to the next manager and returns the previous one.
@@ -235,49 +235,49 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_nodes_are_spread_over_the_managers_also_when_one_is_gone_or_has_come() {
+    fn nodes_spread_evenly_over_managers_as_managers_change() {
         let three = managers(&["10.0.0.1:2377", "10.0.0.2:2377", "10.0.0.3:2377"]);
-        let known = |number| ManagerList::new(&format!("node{number}"), three.clone());
-        let mut nodes: Vec<ManagerList> = (0..1000).map(known).collect();
-        let about = |shares: BTreeMap<String, usize>, part: usize| {
+        let new_list = |number| ManagerList::new(&format!("node{number}"), three.clone());
+        let mut nodes: Vec<ManagerList> = (0..1000).map(new_list).collect();
+        let assert_even = |shares: BTreeMap<String, usize>, part: usize| {
             let even = |nodes: &usize| nodes.abs_diff(1000 / part) < 60;
             assert!(shares.len() == part && shares.values().all(even), "{shares:?}");
         };
-        about(shares(&nodes), 3);
+        assert_even(shares(&nodes), 3);
         let is_first = |node: &&mut ManagerList| node.current_addr().as_deref() == Some("10.0.0.1:2377");
         nodes.iter_mut().filter(is_first).for_each(|node| drop(node.advance_to_next_manager()));
-        about(shares(&nodes), 2);
+        assert_even(shares(&nodes), 2);
 
-        // They have joined by the only manager that there was.
-        let known = |number| ManagerList::new(&format!("node{number}"), three[..1].to_vec());
-        let mut nodes: Vec<ManagerList> = (0..1000).map(known).collect();
+        // The nodes joined when there was only one manager.
+        let new_list = |number| ManagerList::new(&format!("node{number}"), three[..1].to_vec());
+        let mut nodes: Vec<ManagerList> = (0..1000).map(new_list).collect();
         nodes.iter_mut().for_each(|node| node.set_managers(three.clone()));
         assert_eq!(shares(&nodes).len(), 1, "who is in use stays in use");
         for node in &mut nodes {
             node.unused_preferred_addr().iter().for_each(|first| node.select_manager(first));
         }
-        about(shares(&nodes), 3);
+        assert_even(shares(&nodes), 3);
     }
 
     #[test]
-    fn every_manager_is_asked_before_one_is_asked_again() {
-        let mut known = ManagerList::new("node", managers(&["a:1", "b:1", "c:1"]));
-        let next = known.addrs_to_try();
-        let asked: Vec<String> = (0..3).filter_map(|_| known.advance_to_next_manager()).collect();
-        assert_eq!((asked, known.current_addr()), (next.clone(), next.first().cloned()));
-        known.advance_to_next_manager();
-        // The others are where they were.
-        known.set_managers(managers(&["c:1", "b:1", "a:1", "d:1"]));
-        assert_eq!(known.current_addr().as_ref(), next.get(1));
-        known.set_managers(managers(&["e:1"]));
-        assert_eq!(known.current_addr().as_deref(), Some("e:1"));
+    fn failover_tries_every_manager_before_repeating() {
+        let mut list = ManagerList::new("node", managers(&["a:1", "b:1", "c:1"]));
+        let next = list.addrs_to_try();
+        let tried: Vec<String> = (0..3).filter_map(|_| list.advance_to_next_manager()).collect();
+        assert_eq!((tried, list.current_addr()), (next.clone(), next.first().cloned()));
+        list.advance_to_next_manager();
+        // Adding a manager does not reorder the others.
+        list.set_managers(managers(&["c:1", "b:1", "a:1", "d:1"]));
+        assert_eq!(list.current_addr().as_ref(), next.get(1));
+        list.set_managers(managers(&["e:1"]));
+        assert_eq!(list.current_addr().as_deref(), Some("e:1"));
     }
 
     #[tokio::test]
-    async fn a_manager_that_does_not_answer_holds_up_nobody() {
+    async fn unresponsive_manager_does_not_block_manager_selection() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let answers = listener.local_addr().unwrap().to_string();
+        let responsive = listener.local_addr().unwrap().to_string();
         let ca = CaService::new(Arc::new(MemoryStore::new()), AgentEnv::system(), b"root".to_vec());
         let serving = Server::builder().add_service(CaServer::new(ca));
         let serving = tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -285,45 +285,45 @@ mod tests {
             let endpoint = Endpoint::from_shared(format!("http://{addr}"));
             Ok(endpoint.map_err(|_| WireError::Address(addr.to_owned()))?.connect_lazy())
         });
-        let known = managers(&[&silent.local_addr().unwrap().to_string(), &answers]);
-        // This process, too, may have to wait for its turn.
+        let list = managers(&[&silent.local_addr().unwrap().to_string(), &responsive]);
+        // Allow for scheduling delays on a busy host.
         let timing = Timing::scaled(4.0);
-        let managers = Managers::new(Arc::new(peers), "node", known, timing, AgentEnv::system().clock);
-        while managers.lock_list().current_addr().as_ref() == Some(&answers) {
+        let managers = Managers::new(Arc::new(peers), "node", list, timing, AgentEnv::system().clock);
+        while managers.lock_list().current_addr().as_ref() == Some(&responsive) {
             managers.fail_over();
         }
         managers.select_responsive_manager().await;
-        assert_eq!(managers.lock_list().current_addr(), Some(answers));
+        assert_eq!(managers.lock_list().current_addr(), Some(responsive));
         serving.abort();
     }
 
     #[test]
-    fn a_worker_asks_last_where_it_has_joined_unless_that_was_a_managers_own_address() {
-        let named = |id: &str| vec![ManagerPeer { node_id: id.into(), addr: format!("{id}:1") }];
-        let mut known = ManagerList::new("node", managers(&["balancer:1", "a:1"]));
-        known.set_fallback_addrs(known.addrs_to_try());
-        known.select_manager("balancer:1");
-        known.set_managers(named("a"));
-        known.advance_to_next_manager();
-        assert_eq!(known.current_addr().as_deref(), Some("balancer:1"));
-        assert_eq!(known.unused_preferred_addr().as_deref(), Some("a:1"));
-        known.set_managers(named("b"));
-        assert_eq!(known.addrs_to_try(), ["b:1", "balancer:1"]);
-        // It is promoted.
-        known.set_managers(named("node"));
-        assert_eq!(known.addrs_to_try(), ["node:1"]);
-        assert_eq!(known.current_addr().as_deref(), Some("node:1"));
+    fn worker_tries_join_address_last_unless_it_belongs_to_manager() {
+        let single_manager = |id: &str| vec![ManagerPeer { node_id: id.into(), addr: format!("{id}:1") }];
+        let mut list = ManagerList::new("node", managers(&["balancer:1", "a:1"]));
+        list.set_fallback_addrs(list.addrs_to_try());
+        list.select_manager("balancer:1");
+        list.set_managers(single_manager("a"));
+        list.advance_to_next_manager();
+        assert_eq!(list.current_addr().as_deref(), Some("balancer:1"));
+        assert_eq!(list.unused_preferred_addr().as_deref(), Some("a:1"));
+        list.set_managers(single_manager("b"));
+        assert_eq!(list.addrs_to_try(), ["b:1", "balancer:1"]);
+        // The node is promoted.
+        list.set_managers(single_manager("node"));
+        assert_eq!(list.addrs_to_try(), ["node:1"]);
+        assert_eq!(list.current_addr().as_deref(), Some("node:1"));
     }
 
     #[test]
-    fn a_list_that_changes_while_a_manager_fails_stops_nobody() {
+    fn manager_list_update_during_failover_does_not_deadlock() {
         let peers = Arc::new(Peers::with_connector(|_| Err(WireError::NoManagers)));
         let clock = AgentEnv::system().clock;
         let shared = Arc::new(Managers::new(peers, "node", managers(&["a:1"]), Timing::default(), clock));
         let (done, ends) = std::sync::mpsc::channel();
         for list in [managers(&["a:1"]), managers(&["b:1", "c:1"])] {
             let (shared, done) = (shared.clone(), done.clone());
-            // Not joined: two that wait for each other would keep the test for ever.
+            // The threads are not joined, because a deadlock would hang the test.
             std::thread::spawn(move || {
                 for _ in 0..10_000 {
                     shared.set_managers(list.clone());

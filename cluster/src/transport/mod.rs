@@ -60,7 +60,7 @@ pub(crate) fn describe_status(status: &tonic::Status) -> String {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         let cause = error.to_string();
-        // Tonic's own layer says no more than that there was an error.
+        // Skip tonic's generic wrapper, which adds no information.
         if cause != "transport error" && !reason.contains(&cause) {
             reason = format!("{reason}: {cause}");
         }
@@ -95,11 +95,11 @@ pub enum WireError {
     Connect {
         /// HOST:PORT.
         addr: String,
-        /// What went wrong.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// The peer did not answer in time.
+    /// The peer did not respond in time.
     #[error("{addr} did not answer in time")]
     Timeout {
         /// HOST:PORT.
@@ -108,7 +108,7 @@ pub enum WireError {
     /// A port that cannot be listened on.
     #[error("cannot listen on {addr}")]
     Listen {
-        /// The address asked for.
+        /// The requested address.
         addr: SocketAddr,
         /// The underlying I/O error.
         source: std::io::Error,

@@ -44,7 +44,7 @@ pub(crate) enum ConnectionKind {
     Alone,
 }
 
-/// Makes the connection to an address.
+/// Creates the connection to an address.
 type ConnectFn = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 
 /// An address that reaches this host only from outside, and the address to connect to instead.
@@ -66,12 +66,12 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// Creates a pool whose connections present the certificate in `tls`.
     pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        let (shortcut, known) = watch::channel(None::<AddressOverride>);
+        let (shortcut, overrides) = watch::channel(None::<AddressOverride>);
         let peers = Self::with_connector(move |addr| {
-            let (tls, known) = (tls.clone(), known.clone());
+            let (tls, overrides) = (tls.clone(), overrides.clone());
             lazy_channel(addr, timing, clock.clone(), move |target| {
-                let shortcut = *known.borrow();
-                let target = shortcut.filter(|(far, _)| *far == target).map_or(target, |(_, near)| near);
+                let shortcut = *overrides.borrow();
+                let target = shortcut.filter(|(from, _)| *from == target).map_or(target, |(_, to)| to);
                 (target, tls.current_credentials().client.clone())
             })
         });
@@ -83,7 +83,7 @@ impl Peers {
         Self { connect: Box::new(connect), channels: Mutex::default(), shortcut: watch::Sender::new(None) }
     }
 
-    /// New connections to the first address are made to the second.
+    /// Redirects new connections from the first address to the second.
     pub(crate) fn set_address_override(&self, shortcut: Option<AddressOverride>) {
         self.shortcut.send_replace(shortcut);
     }
@@ -114,9 +114,12 @@ impl Peers {
         Ok(channel)
     }
 
-    /// Forgets the connections to `addr`; new ones are made by the next requests.
+    /// Drops the connections to `addr`; the next requests reconnect.
     pub(crate) fn drop_connections_to(&self, addr: &str) {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|(known, _), _| known != addr);
+        self.channels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|(channel_addr, _), _| channel_addr != addr);
     }
 
     /// Drops all connections, so that new ones present the new certificate.
@@ -143,18 +146,18 @@ pub fn channel_with_tls_config(
     lazy_channel(addr, timing, clock.clone(), move |target| (target, config.clone()))
 }
 
-/// A channel that connects on first use. `way` chooses the target address and TLS configuration for each connection
+/// A channel that connects on first use. `resolve` chooses the target address and TLS configuration for each connection
 /// attempt.
 fn lazy_channel(
     addr: &str,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    way: impl Fn(SocketAddr) -> (SocketAddr, Arc<ClientConfig>) + Send + 'static,
+    resolve: impl Fn(SocketAddr) -> (SocketAddr, Arc<ClientConfig>) + Send + 'static,
 ) -> Result<Channel, WireError> {
     let target = super::parse_address(addr, crate::DEFAULT_PORT)?;
     let (endpoint, limit) = (build_grpc_endpoint(target, timing)?, timing.connect_timeout());
     let connector = tower::service_fn(move |_: Uri| {
-        let ((target, config), clock) = (way(target), clock.clone());
+        let ((target, config), clock) = (resolve(target), clock.clone());
         async move {
             match clock.timeout(limit, connect_tls(target, config, MANAGER_NAME, 1)).await {
                 Ok(result) => result.map(TokioIo::new),
@@ -186,7 +189,7 @@ pub(crate) async fn channel_to_node(
 }
 
 fn build_grpc_endpoint(target: SocketAddr, timing: Timing) -> Result<Endpoint, WireError> {
-    // The scheme is http because TLS is the connector's business.
+    // The scheme is `http` because the connector handles TLS.
     let uri = Uri::builder()
         .scheme("http")
         .authority(target.to_string())

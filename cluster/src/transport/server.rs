@@ -79,7 +79,7 @@ impl ConnectionLiveness {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
-    /// The other end has closed it.
+    /// Records that the peer has closed the connection.
     pub(crate) fn mark_closed(&self) {
         self.0.hung_up.store(true, Ordering::Relaxed);
     }
@@ -95,7 +95,7 @@ impl ConnectionLiveness {
     }
 }
 
-/// Who is at the other end of a connection. In the extensions of every request.
+/// The peer of a connection, stored in the extensions of every request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Peer {
     /// From the certificate; `None` when the peer showed none.
@@ -130,9 +130,9 @@ impl AsyncRead for Connection {
         if self.cut.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let (filled, has_room) = (buf.filled().len(), buf.remaining() > 0);
+        let (filled, has_capacity) = (buf.filled().len(), buf.remaining() > 0);
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if has_room && read.is_ready() {
+        if has_capacity && read.is_ready() {
             self.peer.line.record_read_result(&read, buf.filled().len() == filled, self.clock.instant());
         }
         read
@@ -195,9 +195,9 @@ where
 {
     let (sender, receiver) = mpsc::channel::<Result<Connection, io::Error>>(HANDSHAKES_MAX);
     let cut = CancellationToken::new();
-    let entrance = AcceptorConfig { tls, timing, clock: clock.clone() };
+    let acceptor_config = AcceptorConfig { tls, timing, clock: clock.clone() };
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
-    let accepting = tokio::spawn(accept_loop(listener, entrance, sender, stop.clone(), cut.clone()));
+    let accepting = tokio::spawn(accept_loop(listener, acceptor_config, sender, stop.clone(), cut.clone()));
     #[expect(clippy::disallowed_methods, reason = "aborted below, when the server has ended")]
     let cutting = tokio::spawn({
         let (stop, cut) = (stop.clone(), cut.clone());
@@ -235,14 +235,14 @@ struct AcceptorConfig {
 
 async fn accept_loop(
     listener: TcpListener,
-    entrance: AcceptorConfig,
+    config: AcceptorConfig,
     sender: mpsc::Sender<Result<Connection, io::Error>>,
     stop: CancellationToken,
     cut: CancellationToken,
 ) {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (handshakes, anonymous) = (EvictingLimiter::new(HANDSHAKES_MAX), EvictingLimiter::new(ANONYMOUS_MAX));
-    let complaints = LogThrottle::new(entrance.clock.clone());
+    let throttle = LogThrottle::new(config.clock.clone());
     // Aborted with this loop, since the connections would no longer be served.
     let mut handshaking = JoinSet::new();
     loop {
@@ -256,30 +256,30 @@ async fn accept_loop(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                entrance.clock.sleep(entrance.timing.scaled_millis(100)).await;
+                config.clock.sleep(config.timing.scaled_millis(100)).await;
                 continue;
             }
         };
-        let (entrance, sender, cut, anonymous) = (entrance.clone(), sender.clone(), cut.clone(), anonymous.clone());
+        let (config, sender, cut, anonymous) = (config.clone(), sender.clone(), cut.clone(), anonymous.clone());
         while handshaking.try_join_next().is_some() {}
-        let (place, complaints) = (handshakes.acquire(addr.ip()), complaints.clone());
+        let (handshake_permit, throttle) = (handshakes.acquire(addr.ip()), throttle.clone());
         handshaking.spawn(async move {
-            // Cancel safe: a connection whose handshake is given up is closed.
+            // Cancel safe: an abandoned handshake closes its connection.
             let admitted = tokio::select! {
-                admitted = tls_handshake(stream, addr, &entrance) => admitted,
-                () = place.wait_until_evicted() => Err("too many concurrent TLS handshakes, most of them from this client's \
+                admitted = tls_handshake(stream, addr, &config) => admitted,
+                () = handshake_permit.wait_until_evicted() => Err("too many concurrent TLS handshakes, most of them from this client's \
                          address".into()),
             };
-            drop(place);
+            drop(handshake_permit);
             match admitted {
-                // The server has stopped.
+                // The send fails only if the server has stopped.
                 Ok((stream, peer)) => {
-                    let connection = build_connection(stream, peer, permit, &anonymous, cut, &entrance);
+                    let connection = build_connection(stream, peer, permit, &anonymous, cut, &config);
                     drop(sender.send(Ok(connection)).await);
                 }
                 Err(reason) => {
-                    if let Some(unsaid) = complaints.should_log(Some(addr), &reason) {
-                        tracing::warn!(%addr, reason, unsaid, "refused a connection");
+                    if let Some(suppressed) = throttle.should_log(Some(addr), &reason) {
+                        tracing::warn!(%addr, reason, unsaid = suppressed, "refused a connection");
                     }
                 }
             }
@@ -298,8 +298,8 @@ async fn wait_until_certificate_untrusted(
     is_manager: bool,
     clock: &dyn Clock,
 ) {
-    let (mut credentials, began) = (tls.watch_credentials(), clock.now());
-    while credentials.borrow_and_update().trusts_chain(chain, if is_manager { clock.now() } else { began }) {
+    let (mut credentials, connected_at) = (tls.watch_credentials(), clock.now());
+    while credentials.borrow_and_update().trusts_chain(chain, if is_manager { clock.now() } else { connected_at }) {
         if credentials.changed().await.is_err() {
             return;
         }
@@ -313,11 +313,11 @@ fn build_connection(
     permit: OwnedSemaphorePermit,
     anonymous: &EvictingLimiter,
     cut: CancellationToken,
-    entrance: &AcceptorConfig,
+    config: &AcceptorConfig,
 ) -> Connection {
     if let Some(is_manager) = peer.caller.as_ref().map(Caller::is_manager) {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let (tls, clock) = (entrance.tls.clone(), entrance.clock.clone());
+        let (tls, clock) = (config.tls.clone(), config.clock.clone());
         let cut = Box::pin(async move {
             // Cancel safe: both arms only wait.
             tokio::select! {
@@ -325,12 +325,12 @@ fn build_connection(
                 () = wait_until_certificate_untrusted(&tls, &chain, is_manager, clock.as_ref()) => {}
             }
         });
-        let clock = entrance.clock.clone();
+        let clock = config.clock.clone();
         return Connection { stream, peer, clock, cut, _permit: permit, _anonymous: None };
     }
-    let place = anonymous.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
+    let anonymous_permit = anonymous.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
     let (limit, clock, lost) =
-        (entrance.timing.anonymous_connection_timeout(), entrance.clock.clone(), place.wait_until_evicted());
+        (config.timing.anonymous_connection_timeout(), config.clock.clone(), anonymous_permit.wait_until_evicted());
     let cut = Box::pin(async move {
         // Cancel safe: both arms only wait.
         tokio::select! {
@@ -338,18 +338,18 @@ fn build_connection(
             () = lost => {}
         }
     });
-    Connection { stream, peer, clock: entrance.clock.clone(), cut, _permit: permit, _anonymous: Some(place) }
+    Connection { stream, peer, clock: config.clock.clone(), cut, _permit: permit, _anonymous: Some(anonymous_permit) }
 }
 
 async fn tls_handshake(
     stream: TcpStream,
     addr: SocketAddr,
-    entrance: &AcceptorConfig,
+    config: &AcceptorConfig,
 ) -> Result<(TlsStream<TcpStream>, Peer), String> {
     super::set_low_latency(&stream);
-    let credentials = entrance.tls.current_credentials();
+    let credentials = config.tls.current_credentials();
     let handshake = TlsAcceptor::from(credentials.server.clone()).accept(stream);
-    let stream = match entrance.clock.timeout(entrance.timing.connect_timeout(), handshake).await {
+    let stream = match config.clock.timeout(config.timing.connect_timeout(), handshake).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(describe_tls_error(&error)),
         Err(_) => return Err("no TLS handshake in time".into()),
@@ -372,7 +372,7 @@ async fn tls_handshake(
 fn describe_tls_error(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => "it is not TLS".into(),
-        // All swarms' roots have one name: a foreign one is found by its signature.
+        // All swarms' roots have the same name, so a foreign certificate shows up as a bad signature.
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::BadSignature | rustls::CertificateError::UnknownIssuer,
         )) => "its certificate is not of this swarm".into(),
@@ -401,7 +401,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// With patience: this process, too, may have to wait for its turn.
+    /// Long timeouts, to allow for scheduling delays on a busy host.
     fn timing() -> Timing {
         Timing::scaled(4.0)
     }
@@ -410,7 +410,7 @@ mod tests {
         trusting(root.cert_pem.as_bytes(), root, cluster, validity, now)
     }
 
-    /// A node of `root`'s that trusts `roots`.
+    /// Credentials signed by `root` that trust `roots`.
     fn trusting(roots: &[u8], root: &RootKey, cluster: &str, validity: Duration, now: SystemTime) -> Credentials {
         let key = NodeKey::generate().unwrap();
         let node = Caller { node_id: "n".into(), role: NodeRole::Manager, cluster_id: cluster.into(), addr: None };
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn certificates_of_another_swarm_or_time_get_no_connection_and_renewed_ones_are_used_at_once() {
+    async fn tls_rejects_foreign_or_expired_certificates_and_uses_renewed_ones() {
         let now = SystemTime::now();
         let root = new_root(now - HOUR * 24).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -445,7 +445,7 @@ mod tests {
         ask(&client, addr).await.unwrap_err();
         client.replace_credentials(credentials(&root, "c", HOUR, now - HOUR * 2));
         ask(&client, addr).await.unwrap_err();
-        // Renewed while the server runs: the next connection shows it.
+        // Renew while the server runs: the next connection presents the new certificate.
         client.replace_credentials(credentials(&root, "c", HOUR, now));
         ask(&client, addr).await.unwrap();
         server.replace_credentials(credentials(&root, "c", HOUR, now - HOUR * 2));
@@ -456,7 +456,7 @@ mod tests {
         serving.await.unwrap().unwrap();
     }
 
-    /// What the server says of a connection, and what the client reads: a TLS error or the bytes.
+    /// Returns the server's handshake result, and what the client reads: a TLS error or the bytes.
     async fn handshake(
         server: Credentials,
         client: impl AsyncFnOnce(TcpStream) -> Result<Vec<u8>, io::Error>,
@@ -464,16 +464,16 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let tls = Arc::new(Tls::new(server));
-        let entrance = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
+        let config = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
         let serving = async {
             let (stream, addr) = listener.accept().await.unwrap();
-            tls_handshake(stream, addr, &entrance).await.map(drop)
+            tls_handshake(stream, addr, &config).await.map(drop)
         };
-        let asking = async {
+        let connecting = async {
             let read = client(TcpStream::connect(addr).await.unwrap()).await;
             read.map_err(|error| describe_tls_error(&error))
         };
-        tokio::join!(serving, asking)
+        tokio::join!(serving, connecting)
     }
 
     async fn in_tls(stream: TcpStream, client: Credentials) -> Result<Vec<u8>, io::Error> {
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_side_of_a_refused_connection_knows_why() {
+    async fn rejected_tls_handshake_reports_reason_on_both_sides() {
         let now = SystemTime::now();
         let (root, foreign) = (new_root(now).unwrap(), new_root(now).unwrap());
         let mut both = root.cert_pem.clone();
@@ -496,42 +496,42 @@ mod tests {
             let mut read = Vec::new();
             stream.read_to_end(&mut read).await.map(|_| read)
         };
-        let (said, read) = handshake(server(), plain).await;
-        assert_eq!(said, Err("it is not TLS".into()));
-        // A fatal alert of TLS and nothing else.
+        let (server_result, read) = handshake(server(), plain).await;
+        assert_eq!(server_result, Err("it is not TLS".into()));
+        // The client gets only a fatal TLS alert.
         let read = read.unwrap();
         assert_eq!((read[0], read.len(), read[5]), (21, 7, 2), "{read:?}");
 
         let client = trusting(both.as_bytes(), &foreign, "c", NODE_VALIDITY, now);
-        let (said, read) = handshake(server(), async |stream| in_tls(stream, client).await).await;
-        assert_eq!(said, Err("its certificate is not of this swarm".into()));
+        let (server_result, read) = handshake(server(), async |stream| in_tls(stream, client).await).await;
+        assert_eq!(server_result, Err("its certificate is not of this swarm".into()));
         assert_eq!(read, Err("received fatal alert: DecryptError".into()));
 
         let client = credentials(&foreign, "c", NODE_VALIDITY, now);
-        let (said, read) = handshake(server(), async |stream| in_tls(stream, client).await).await;
-        assert_eq!(said, Err("received fatal alert: DecryptError".into()));
+        let (server_result, read) = handshake(server(), async |stream| in_tls(stream, client).await).await;
+        assert_eq!(server_result, Err("received fatal alert: DecryptError".into()));
         assert_eq!(read, Err("its certificate is not of this swarm".into()));
 
         let client = credentials(&root, "other", NODE_VALIDITY, now);
-        let (said, _) = handshake(server(), async |stream| in_tls(stream, client).await).await;
-        assert_eq!(said, Err("the certificate belongs to another swarm (other)".into()));
+        let (server_result, _) = handshake(server(), async |stream| in_tls(stream, client).await).await;
+        assert_eq!(server_result, Err("the certificate belongs to another swarm (other)".into()));
     }
 
     #[tokio::test]
-    async fn a_sign_of_life_waits_behind_little() {
+    async fn accepted_socket_limits_unsent_bytes_with_tcp_notsent_lowat() {
         let now = SystemTime::now();
         let tls = Arc::new(Tls::new(credentials(&new_root(now).unwrap(), "c", NODE_VALIDITY, now)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         drop(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         let (stream, addr) = listener.accept().await.unwrap();
         let socket = SockRef::from(&stream).try_clone().unwrap();
-        let entrance = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
-        assert!(tls_handshake(stream, addr, &entrance).await.is_err());
+        let config = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
+        assert!(tls_handshake(stream, addr, &config).await.is_err());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), crate::transport::UNSENT_BYTES_MAX);
     }
 
     #[tokio::test]
-    async fn calls_that_nobody_reads_hold_up_no_other() {
+    async fn unread_grpc_streams_do_not_block_other_calls() {
         let now = SystemTime::now();
         let tls = Arc::new(Tls::new(credentials(&new_root(now).unwrap(), "c", NODE_VALIDITY, now)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -552,13 +552,13 @@ mod tests {
             }
         });
         let serving = tokio::spawn(serve_grpc_over_tls(listener, tls, timing(), clock.clone(), service, stop.clone()));
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for path in ["/unread"; 40].into_iter().chain(["/read"]) {
             let body = Body::new(Full::new(bytes::Bytes::from(vec![0_u8; CALL_WINDOW as usize])));
             let call = tower::ServiceExt::oneshot(channel.clone(), Request::post(path).body(body).unwrap());
-            answers.push(clock.timeout(timing().request_timeout(), call).await.unwrap().unwrap());
+            responses.push(clock.timeout(timing().request_timeout(), call).await.unwrap().unwrap());
         }
-        assert!(answers.iter().all(|answer| answer.status().is_success()));
+        assert!(responses.iter().all(|response| response.status().is_success()));
         stop.cancel();
         serving.await.unwrap().unwrap();
     }

@@ -1,4 +1,4 @@
-//! TLS configurations made of the node's certificate, replaceable while connections are being served.
+//! TLS configurations built from the node's certificate, replaceable while connections are being served.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -24,11 +24,11 @@ const ALPN: &[u8] = b"h2";
 /// A node's certificate, ready for both sides of a connection.
 #[derive(Debug)]
 pub struct Credentials {
-    /// Who we are.
+    /// This node's identity.
     pub identity: Caller,
-    /// For connections that we accept.
+    /// For incoming connections.
     pub server: Arc<ServerConfig>,
-    /// For connections that we make.
+    /// For outgoing connections.
     pub client: Arc<ClientConfig>,
     /// Verifies client certificates.
     nodes: Arc<dyn ClientCertVerifier>,
@@ -56,7 +56,7 @@ impl Credentials {
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(WireError::Credentials)?;
         server.alpn_protocols = vec![ALPN.to_vec()];
-        // A resumed session would outlive the certificate that it began with.
+        // Disable resumption: a resumed session would outlive the certificate that established it.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
@@ -80,7 +80,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Begins with `credentials`.
+    /// Creates the configuration with initial `credentials`.
     pub fn new(credentials: Credentials) -> Self {
         Self { current: watch::Sender::new(Arc::new(credentials)) }
     }
@@ -114,7 +114,7 @@ pub fn pinned_client(root: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientCo
 /// token's digest before anything is sent.
 ///
 /// # Errors
-/// If the library refuses its own defaults.
+/// If rustls rejects its default settings.
 pub(crate) fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
     let verifier = Arc::new(AnyServer::new(crypto_provider()));
     Ok(finish_client_config(
@@ -128,14 +128,14 @@ pub(crate) fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<Clie
 /// # Errors
 /// If the root certificate is invalid.
 pub(crate) fn external_client_config(
-    own: Option<&Tls>,
+    node_tls: Option<&Tls>,
     root: &[u8],
     clock: &Arc<dyn Clock>,
 ) -> Result<Arc<ClientConfig>, WireError> {
     let trusting = client_builder(clock)?.with_webpki_verifier(server_verifier(Arc::new(parse_root_store(root)?))?);
-    let mut client = match own {
-        Some(own) => {
-            trusting.with_client_cert_resolver(own.current_credentials().client.client_auth_cert_resolver.clone())
+    let mut client = match node_tls {
+        Some(node_tls) => {
+            trusting.with_client_cert_resolver(node_tls.current_credentials().client.client_auth_cert_resolver.clone())
         }
         None => trusting.with_no_client_auth(),
     };
@@ -168,7 +168,7 @@ pub(crate) fn verify_pem_chain(root_pem: &[u8], chain_pem: &[u8], now: SystemTim
 /// Whether `root` itself signed the first certificate of a chain (PEM) that is valid at `now`.
 ///
 /// # Errors
-/// If one of them cannot be read.
+/// If a certificate cannot be parsed.
 pub(crate) fn is_signed_by(root: &CertificateDer<'_>, chain_pem: &[u8], now: SystemTime) -> Result<bool, WireError> {
     let mut store = RootCertStore::empty();
     store.add(root.clone().into_owned()).map_err(WireError::Credentials)?;
@@ -215,8 +215,10 @@ fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn parse_certificates(what: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, WireError> {
-    CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|source| WireError::Pem { what, source })
+fn parse_certificates(label: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, WireError> {
+    CertificateDer::pem_slice_iter(pem)
+        .collect::<Result<_, _>>()
+        .map_err(|source| WireError::Pem { what: label, source })
 }
 
 fn parse_root_store(pem: &[u8]) -> Result<RootCertStore, WireError> {

@@ -52,11 +52,13 @@ fn plan_drain_move(
     let blocked = |text: String| (TaskReason::DrainBlocked, text);
     let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(home)), &home.id);
     let moves = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
-    let own = || moves().filter(|operation| home.id == operation.source.as_str() && operation.has_any_volume(&names));
-    if let Some(running) = own().find(|operation| !operation.has_ended()) {
+    let slot_moves =
+        || moves().filter(|operation| home.id == operation.source.as_str() && operation.has_any_volume(&names));
+    if let Some(running) = slot_moves().find(|operation| !operation.has_ended()) {
         return Err(waiting(format!("its volumes are being copied to {}", view.node_name(&running.destination))));
     }
-    let failure = own().max_by_key(|operation| operation.ended_ns).filter(|last| last.phase() == VolumePhase::Failed);
+    let failure =
+        slot_moves().max_by_key(|operation| operation.ended_ns).filter(|last| last.phase() == VolumePhase::Failed);
     if let Some(failure) = failure.filter(|failure| now_ns < failure.ended_ns.saturating_add(RETRY_DELAY_NS)) {
         decision.schedule_wakeup(failure.ended_ns.saturating_add(RETRY_DELAY_NS));
         return Err(blocked(format!("the move of its volumes failed, and will be retried: {}", failure.error)));
@@ -71,10 +73,13 @@ fn plan_drain_move(
         .map_err(|reason| blocked(format!("no node without a volume of the same name can run {reason}")))?;
     // Prefer nodes on which this move has not failed, and then those to which less is moving.
     nodes.sort_by_cached_key(|node| {
-        let goes_there = |operation: &&VolumeOperation| *node == operation.destination.as_str();
-        let last_failure_ns =
-            own().filter(goes_there).filter(|it| it.phase() == VolumePhase::Failed).map(|it| it.ended_ns).max();
-        (last_failure_ns, moves().filter(goes_there).filter(|it| !it.has_ended()).count())
+        let targets_node = |operation: &&VolumeOperation| *node == operation.destination.as_str();
+        let last_failure_ns = slot_moves()
+            .filter(targets_node)
+            .filter(|it| it.phase() == VolumePhase::Failed)
+            .map(|it| it.ended_ns)
+            .max();
+        (last_failure_ns, moves().filter(targets_node).filter(|it| !it.has_ended()).count())
     });
     let (to, name) = nodes
         .first()

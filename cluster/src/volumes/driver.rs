@@ -75,7 +75,7 @@ impl Driver {
         let (mut backoff, mut furthest, mut failing_since) = (BACKOFF_MIN, 0, None);
         loop {
             let Some(operation) = job.operation(&self.store.view()).cloned() else { return };
-            let (progress, began) = (AtomicU64::new(0), self.clock.instant());
+            let (progress, started) = (AtomicU64::new(0), self.clock.instant());
             // Cancel safe: a progress report may be lost.
             let result = tokio::select! {
                 biased;
@@ -84,7 +84,7 @@ impl Driver {
             };
             let (bytes, now) = (progress.into_inner(), self.clock.instant());
             // A resumed transfer counts from zero.
-            if bytes > furthest || bytes > 0 && now.duration_since(began) > 2 * RETRY_LIMIT {
+            if bytes > furthest || bytes > 0 && now.duration_since(started) > 2 * RETRY_LIMIT {
                 (furthest, failing_since) = (bytes, None);
             }
             let may_retry = operation.is_installing_restore()

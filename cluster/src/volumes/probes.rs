@@ -48,7 +48,7 @@ struct Trigger {
     copy_version: u64,
     node_since_ns: i64,
     rule: DataRule,
-    kept_for: String,
+    prune_protection: String,
     /// The tasks that have started and not ended, and whether each is running.
     started: Vec<(TaskId, bool)>,
     has_waiting_task: bool,
@@ -127,12 +127,12 @@ impl ProbePlanner {
         if may_be_created || expected.rule() == DataRule::Adopt && !is_in_use {
             expected.set_rule(DataRule::RefuseOutdated);
         }
-        let kept_for = view.prune_protection(copy).unwrap_or_default();
+        let protection = view.prune_protection(copy).unwrap_or_default();
         let trigger = Trigger {
             copy_version: copy.meta.unwrap_or_default().version,
             node_since_ns: node.status.since_ns,
             rule: expected.rule(),
-            kept_for: kept_for.clone(),
+            prune_protection: protection.clone(),
             started,
             has_waiting_task: tasks.iter().any(|task| data_guard::waits_for_data(task)),
         };
@@ -153,7 +153,7 @@ impl ProbePlanner {
         Some(VolumeProbe {
             expected: Some(expected),
             raises_generation: owes_generation && view.tracks_data(),
-            kept_for,
+            kept_for: protection,
         })
     }
 
@@ -227,8 +227,9 @@ pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, exists: bool) -> 
 fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
-    let is_kept = view.slots_keeping(copy).next().is_some();
-    let is_missed = is_kept && view.tracks_data() || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
+    let is_retained = view.slots_keeping(copy).next().is_some();
+    let is_missed =
+        is_retained && view.tracks_data() || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
     if finding.problem() == DataProblem::Missing && !is_missed && !view.is_known_loss(copy) {
         // A user has removed it. The update is there for its version check.
         return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
@@ -241,10 +242,10 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
         let identities = data.identity.as_ref().zip(finding.identity.as_ref());
         let has_changed = identities.is_some_and(|(old, new)| old.id != new.id && !data_guard::replaces(new, old));
         // Docker's way to start afresh: remove the service and its volume, and create the service again.
-        let is_fresh_start = data.is_released && is_kept && !view.is_guarded(copy);
+        let is_fresh_start = data.is_released && is_retained && !view.is_guarded(copy);
         *data = VolumeData {
             identity: finding.identity.clone(),
-            is_released: data.is_released && !(is_kept && tasks.iter().any(|task| task.has_started())),
+            is_released: data.is_released && !(is_retained && tasks.iter().any(|task| task.has_started())),
             needs_warning: data.needs_warning || has_changed && !is_fresh_start,
             ..VolumeData::default()
         };
@@ -255,11 +256,11 @@ fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<
 
 /// Probes for as long as the store exists. A node that hangs delays no other.
 pub(crate) async fn run(driver: &Driver) {
-    let (mut planner, mut views, began) = (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
+    let (mut planner, mut views, started) = (ProbePlanner::default(), driver.store.watch(), driver.clock.instant());
     let mut running = FuturesUnordered::new();
     loop {
         views.mark_unchanged();
-        let due = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(began));
+        let due = planner.plan(&driver.store.view(), driver.clock.instant().duration_since(started));
         running.extend(due.into_iter().map(|probe| send(driver, probe)));
         let mut results = Vec::new();
         // Cancel safe: the probes stay in `running`.

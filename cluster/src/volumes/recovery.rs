@@ -17,13 +17,13 @@ pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreActio
     actions.push(suspend_writes(view));
     actions.extend(view.pause_alert_targets(|_| true));
     for operation in view.operations() {
-        let kept = |operation| update(VolumeOperation { keeps_source: true, ..operation });
+        let keep_source = |operation| update(VolumeOperation { keeps_source: true, ..operation });
         if operation.has_ended() {
-            actions.push(kept(operation.clone()));
+            actions.push(keep_source(operation.clone()));
         } else if operation.cleanup_nodes.is_empty() {
             actions.extend(remove_operation(view, &operation.id));
         } else {
-            actions.push(kept(failed(operation, "the swarm was restored from a snapshot".to_owned(), now_ns)));
+            actions.push(keep_source(failed(operation, "the swarm was restored from a snapshot".to_owned(), now_ns)));
         }
     }
     // These are past the scheduler, and would create their volumes on a reinstalled node.

@@ -271,11 +271,11 @@ fn check_no_second_writer(view: &View, operation: &VolumeOperation) -> Result<()
         let writing = users.filter(|(service, _)| service.spec.task.has_writable_local_volumes());
         writing.map(|(service, slot)| format!("{}.{slot}", service.name())).collect_vec()
     };
-    let (arriving, resident) = (writers(&operation.source), writers(&operation.destination));
-    match (arriving.iter().find(|slot| !resident.contains(slot)), resident.iter().find(|slot| !arriving.contains(slot)))
+    let (arriving, existing) = (writers(&operation.source), writers(&operation.destination));
+    match (arriving.iter().find(|slot| !existing.contains(slot)), existing.iter().find(|slot| !arriving.contains(slot)))
     {
-        (Some(arriving), Some(resident)) => Err(Error::conflict(format!(
-            "another replica uses volume {} on {}, so {arriving} and {resident} would write to the same files: choose another node",
+        (Some(arriving), Some(existing)) => Err(Error::conflict(format!(
+            "another replica uses volume {} on {}, so {arriving} and {existing} would write to the same files: choose another node",
             operation.volumes.join(", "),
             view.node_name(&operation.destination)
         ))),

@@ -70,12 +70,12 @@ fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
         timeout_ns: TIMEOUT_NS,
         ..VolumeOperation::with_purpose(SwarmBackup)
     }));
-    // Once begun, maintenance goes on: the snapshots outlive the operations that saved them.
-    let has_begun = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
+    // Once started, maintenance continues, because snapshots outlive the operations that saved them.
+    let has_started = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
     let is_in_use = schema_level(view) >= RECORDS_SINCE && saved_backups(view, name).next().is_some();
     let has_garbage = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
     for (purpose, is_needed) in [(Check, is_in_use), (Prune, has_garbage)] {
-        if (is_needed || has_begun(purpose)) && maintains_repositories(view) {
+        if (is_needed || has_started(purpose)) && maintains_repositories(view) {
             runs.push(repository_operation(purpose, name, DAILY));
         }
     }

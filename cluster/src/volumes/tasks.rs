@@ -32,7 +32,7 @@ fn pin_slots<'a>(slots: impl Iterator<Item = (ServiceSlot<'a>, &'a str)>) -> Vec
     services.into_values().filter(|(stored, service)| *stored != service).map(|(_, service)| update(service)).collect()
 }
 
-/// The next units that stop the operation's tasks; none once all are told to stop. The scheduler keeps their replacements pending.
+/// The next units that stop the operation's tasks; none once all are marked to stop. The scheduler keeps their replacements pending.
 pub(super) fn stop_tasks(
     view: &View,
     operation: &VolumeOperation,
@@ -113,9 +113,9 @@ pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Ver
             .tasks_of_service(&service.id)
             .filter(|task| task.slot == slot && task.desired_state < TaskState::Remove);
         let Some(task) = tasks.max_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key())) else { continue };
-        let is_there = task.node_id == operation.destination.as_str();
-        let has_failed = is_there && matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-        if task.is_running_as_desired() && is_there {
+        let is_at_destination = task.node_id == operation.destination.as_str();
+        let has_failed = is_at_destination && matches!(task.state(), TaskState::Failed | TaskState::Rejected);
+        if task.is_running_as_desired() && is_at_destination {
             let monitor_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
             proved_ns = proved_ns.max(Some(task.status.running_at_ns.saturating_add(monitor_ns)));
         } else if task.failures >= FAILURES_MAX || has_failed && !task.is_desired_to_run() {

@@ -50,7 +50,7 @@ async fn validation_waits_for_the_proxies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_port_80_leads_to_tls_alpn() {
+async fn acme_falls_back_to_tls_alpn_when_port_80_is_closed() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().blocked = vec![Http];
     swarm.lead(2).await;
@@ -132,7 +132,7 @@ async fn a_certificate_is_renewed_at_two_thirds_of_its_lifetime() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_server_can_ask_for_an_early_renewal_without_causing_a_loop() {
+async fn acme_server_can_request_early_renewal_without_causing_loop() {
     let swarm = Fixture::new(&[HOST], "acme").await;
     swarm.server().renewal = Some(RenewalInfo { window_ns: 1..2, retry_after: Duration::ZERO });
     swarm.lead(7 * HOUR).await;

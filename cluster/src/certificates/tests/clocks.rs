@@ -46,7 +46,7 @@ async fn an_idle_leader_replaces_an_internal_certificate_from_the_future() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_only_a_wrong_clock_made_due_leaves_no_error() {
+async fn acme_renewal_error_caused_by_wrong_clock_clears_after_correction() {
     let (swarm, clock) = a_year_ahead("acme").await;
     clock.set_ahead(0);
     swarm.lead(10).await;

@@ -186,7 +186,7 @@ async fn renewing_a_host_replaces_every_copy_of_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_wildcard_does_not_fail_the_renewal_of_a_host_with_its_own_order() {
+async fn failed_wildcard_does_not_fail_renewal_of_host_with_separate_order() {
     for routes in [&[HOST][..], &[WILDCARD, HOST]] {
         let (swarm, service, request) = issued("acme").await;
         swarm.enable_dns(TOKEN).await;

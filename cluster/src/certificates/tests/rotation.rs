@@ -79,7 +79,7 @@ async fn replace_account(service: &KeyRotation) -> Result<(), String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_account_is_kept_until_the_server_has_deactivated_it() {
+async fn replaced_acme_account_is_retained_until_server_deactivates_it() {
     for level in [RECORDS_SINCE - 1, RECORDS_SINCE] {
         let (swarm, service, _) = issued("acme").await;
         swarm.set_level(level).await;

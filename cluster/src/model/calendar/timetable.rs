@@ -1,7 +1,7 @@
 //! When recurring work is due. Cron jobs, backups, prunes, checks and verifications all plan their runs here.
 //!
-//! The time of the next run is stored, so that a new leader neither skips nor repeats it. A wrong clock may have chosen that time, so
-//! whoever waits for it asks [`Timetable::skips_runs`] at least every [`RECHECK_NS`].
+//! The time of the next run is stored, so that a new leader neither skips nor repeats it. That time may come from a wrong clock, so a
+//! waiting caller checks [`Timetable::skips_runs`] at least every [`RECHECK_NS`].
 
 use skep_common::duration::SECOND_NS;
 

@@ -17,37 +17,37 @@ mirror! { NetworkEndpoint {
 mirror! { NetworkService { plain: [network_id service_id name vip aliases idle_timeout_ns], kind: [balance], many: [ports] } }
 
 impl From<api::WorkerState> for NetworkTables {
-    fn from(given: api::WorkerState) -> Self {
+    fn from(proto: api::WorkerState) -> Self {
         Self {
-            data_path_port: given.data_path_port,
-            keeps_source: given.keeps_source,
-            underlay_mtu: given.underlay_mtu,
-            untranslated: given.untranslated,
-            networks: given.networks.into_iter().map(Into::into).collect(),
-            endpoints: given.endpoints.into_iter().map(NetworkEndpoint::from).collect(),
-            services: given.services.into_iter().map(NetworkService::from).collect(),
+            data_path_port: proto.data_path_port,
+            keeps_source: proto.keeps_source,
+            underlay_mtu: proto.underlay_mtu,
+            untranslated: proto.untranslated,
+            networks: proto.networks.into_iter().map(Into::into).collect(),
+            endpoints: proto.endpoints.into_iter().map(NetworkEndpoint::from).collect(),
+            services: proto.services.into_iter().map(NetworkService::from).collect(),
         }
     }
 }
 
 impl From<NetworkTables> for api::WorkerState {
-    fn from(given: NetworkTables) -> Self {
+    fn from(tables: NetworkTables) -> Self {
         Self {
-            data_path_port: given.data_path_port,
-            keeps_source: given.keeps_source,
-            underlay_mtu: given.underlay_mtu,
-            untranslated: given.untranslated,
-            networks: given.networks.into_iter().map(Into::into).collect(),
-            endpoints: given.endpoints.iter().map(|endpoint| NetworkEndpoint::clone(endpoint).into()).collect(),
-            services: given.services.iter().map(|service| NetworkService::clone(service).into()).collect(),
+            data_path_port: tables.data_path_port,
+            keeps_source: tables.keeps_source,
+            underlay_mtu: tables.underlay_mtu,
+            untranslated: tables.untranslated,
+            networks: tables.networks.into_iter().map(Into::into).collect(),
+            endpoints: tables.endpoints.iter().map(|endpoint| NetworkEndpoint::clone(endpoint).into()).collect(),
+            services: tables.services.iter().map(|service| NetworkService::clone(service).into()).collect(),
         }
     }
 }
 
 impl From<Assignment> for api::Assignment {
-    fn from(given: Assignment) -> Self {
+    fn from(assignment: Assignment) -> Self {
         Self {
-            item: Some(match given {
+            item: Some(match assignment {
                 Assignment::Task(task) => Item::Task(Box::new(Arc::unwrap_or_clone(task).into())),
                 Assignment::Network(network) => Item::Network(Arc::unwrap_or_clone(network).into()),
                 Assignment::Endpoint(endpoint) => Item::Endpoint(Arc::unwrap_or_clone(endpoint).into()),
@@ -60,8 +60,8 @@ impl From<Assignment> for api::Assignment {
 }
 
 /// Returns `None` for an empty assignment, such as a kind added by a newer release.
-fn assignment_from_proto(given: api::Assignment) -> Option<Assignment> {
-    Some(match given.item? {
+fn assignment_from_proto(proto: api::Assignment) -> Option<Assignment> {
+    Some(match proto.item? {
         Item::Task(task) => Assignment::Task(Arc::new((*task).into())),
         Item::Network(network) => Assignment::Network(Arc::new(network.into())),
         Item::Endpoint(endpoint) => Assignment::Endpoint(Arc::new(endpoint.into())),
@@ -72,8 +72,8 @@ fn assignment_from_proto(given: api::Assignment) -> Option<Assignment> {
 }
 
 impl From<Change> for api::AssignmentChange {
-    fn from(given: Change) -> Self {
-        match given {
+    fn from(value: Change) -> Self {
+        match value {
             Change::Put(assignment) => Self { remove: false, assignment: Some(assignment.into()) },
             Change::Remove(key) => Self { remove: true, assignment: Some(key_to_proto(key)) },
         }
@@ -105,22 +105,22 @@ fn key_to_proto(key: AssignmentKey) -> api::Assignment {
 }
 
 impl From<Batch> for api::AssignmentsMessage {
-    fn from(given: Batch) -> Self {
-        let kind = match given.complete {
+    fn from(batch: Batch) -> Self {
+        let kind = match batch.complete {
             true => api::AssignmentsKind::Complete,
             false => api::AssignmentsKind::Incremental,
         };
         Self {
             kind: kind.into(),
-            applies_to: given.applies_to,
-            results_in: given.results_in,
-            changes: given.changes.into_iter().map(Into::into).collect(),
+            applies_to: batch.applies_to,
+            results_in: batch.results_in,
+            changes: batch.changes.into_iter().map(Into::into).collect(),
         }
     }
 }
 
 impl From<api::AssignmentsMessage> for Batch {
-    fn from(given: api::AssignmentsMessage) -> Self {
+    fn from(proto: api::AssignmentsMessage) -> Self {
         let change = |change: api::AssignmentChange| {
             let assignment = match change.assignment? {
                 api::Assignment { item: Some(Item::Proxy(entry)) } if change.remove => {
@@ -131,10 +131,10 @@ impl From<api::AssignmentsMessage> for Batch {
             Some(if change.remove { Change::Remove(assignment.key()) } else { Change::Put(assignment) })
         };
         Self {
-            complete: given.kind() == api::AssignmentsKind::Complete,
-            applies_to: given.applies_to,
-            results_in: given.results_in,
-            changes: given.changes.into_iter().filter_map(change).collect(),
+            complete: proto.kind() == api::AssignmentsKind::Complete,
+            applies_to: proto.applies_to,
+            results_in: proto.results_in,
+            changes: proto.changes.into_iter().filter_map(change).collect(),
         }
     }
 }
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_comes_out_as_it_went_in() {
+    fn assignment_batch_round_trips_through_protobuf() {
         let network = AssignedNetwork {
             id: "n".into(),
             name: "app".into(),
@@ -204,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_of_a_newer_release_is_passed_over() {
+    fn unknown_assignment_kind_from_newer_release_is_skipped() {
         let change = |remove| api::AssignmentChange { remove, assignment: Some(api::Assignment { item: None }) };
         let changes = vec![change(false), change(true), api::AssignmentChange::default()];
         assert_eq!(Batch::from(api::AssignmentsMessage { changes, ..Default::default() }).changes, []);
     }
 
     #[test]
-    fn small_objects_do_not_take_the_room_of_a_task() {
+    fn assignment_change_and_store_action_are_under_half_the_size_of_a_task() {
         let sizes = [size_of::<api::AssignmentChange>(), size_of::<api::StoreAction>()];
         assert!(sizes.iter().all(|size| *size < size_of::<api::Task>() / 2), "{sizes:?}");
     }

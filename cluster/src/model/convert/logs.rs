@@ -14,50 +14,50 @@ fn tail_lines_to_proto(lines: Option<u64>) -> i64 {
 }
 
 impl From<TaskLine> for api::LogMessage {
-    fn from(given: TaskLine) -> Self {
+    fn from(task_line: TaskLine) -> Self {
         Self {
-            service_id: given.service_id.into(),
-            task_id: given.task_id.into(),
-            node_id: given.node_id.into(),
-            timestamp_ns: given.line.timestamp_ns,
-            stream: match given.line.stream {
+            service_id: task_line.service_id.into(),
+            task_id: task_line.task_id.into(),
+            node_id: task_line.node_id.into(),
+            timestamp_ns: task_line.line.timestamp_ns,
+            stream: match task_line.line.stream {
                 LogStream::Stdout => STDOUT,
                 LogStream::Stderr => STDERR,
             },
-            data: given.line.data,
-            origin: given.origin,
+            data: task_line.line.data,
+            origin: task_line.origin,
         }
     }
 }
 
 impl From<api::LogMessage> for TaskLine {
-    fn from(given: api::LogMessage) -> Self {
-        let stream = if given.stream == STDERR { LogStream::Stderr } else { LogStream::Stdout };
+    fn from(proto: api::LogMessage) -> Self {
+        let stream = if proto.stream == STDERR { LogStream::Stderr } else { LogStream::Stdout };
         Self {
-            service_id: given.service_id.into(),
-            task_id: given.task_id.into(),
-            node_id: given.node_id.into(),
-            line: LogLine { timestamp_ns: given.timestamp_ns, stream, data: given.data },
-            origin: given.origin,
+            service_id: proto.service_id.into(),
+            task_id: proto.task_id.into(),
+            node_id: proto.node_id.into(),
+            line: LogLine { timestamp_ns: proto.timestamp_ns, stream, data: proto.data },
+            origin: proto.origin,
         }
     }
 }
 
 impl From<&api::ServiceLogsRequest> for LogOptions {
-    fn from(given: &api::ServiceLogsRequest) -> Self {
+    fn from(request: &api::ServiceLogsRequest) -> Self {
         Self {
-            follow: given.follow,
-            tail: u64::try_from(given.tail).ok(),
-            since_ns: given.since_ns,
-            stdout: given.stdout,
-            stderr: given.stderr,
+            follow: request.follow,
+            tail: u64::try_from(request.tail).ok(),
+            since_ns: request.since_ns,
+            stdout: request.stdout,
+            stderr: request.stderr,
         }
     }
 }
 
 impl From<BrokerRequest> for api::SubscriptionMessage {
-    fn from(given: BrokerRequest) -> Self {
-        match given {
+    fn from(request: BrokerRequest) -> Self {
+        match request {
             BrokerRequest::Read { id, task_ids, options, search } => Self {
                 id,
                 task_ids: task_ids.into_iter().map(String::from).collect(),
@@ -80,50 +80,50 @@ impl From<BrokerRequest> for api::SubscriptionMessage {
 }
 
 impl From<api::SubscriptionMessage> for BrokerRequest {
-    fn from(given: api::SubscriptionMessage) -> Self {
-        if given.close {
-            return Self::Close { id: given.id };
+    fn from(proto: api::SubscriptionMessage) -> Self {
+        if proto.close {
+            return Self::Close { id: proto.id };
         }
-        if let Some(target) = given.tunnel {
+        if let Some(target) = proto.tunnel {
             return Self::Tunnel {
-                id: given.id,
+                id: proto.id,
                 task_id: target.r#ref.as_str().into(),
                 end: TunnelEnd::from_target(target),
             };
         }
         let options = LogOptions {
-            follow: given.follow,
-            tail: u64::try_from(given.tail).ok(),
-            since_ns: given.since_ns,
-            stdout: given.stdout,
-            stderr: given.stderr,
+            follow: proto.follow,
+            tail: u64::try_from(proto.tail).ok(),
+            since_ns: proto.since_ns,
+            stdout: proto.stdout,
+            stderr: proto.stderr,
         };
         Self::Read {
-            id: given.id,
-            task_ids: given.task_ids.into_iter().map(TaskId::from).collect(),
+            id: proto.id,
+            task_ids: proto.task_ids.into_iter().map(TaskId::from).collect(),
             options,
-            search: given.search,
+            search: proto.search,
         }
     }
 }
 
 impl From<LogBatch> for api::PublishLogsMessage {
-    fn from(given: LogBatch) -> Self {
+    fn from(batch: LogBatch) -> Self {
         Self {
-            subscription_id: given.id,
-            messages: given.lines.into_iter().map(Into::into).collect(),
-            done: given.end.is_some(),
-            error: given.end.unwrap_or_default(),
+            subscription_id: batch.id,
+            messages: batch.lines.into_iter().map(Into::into).collect(),
+            done: batch.end.is_some(),
+            error: batch.end.unwrap_or_default(),
         }
     }
 }
 
 impl From<api::PublishLogsMessage> for LogBatch {
-    fn from(given: api::PublishLogsMessage) -> Self {
+    fn from(proto: api::PublishLogsMessage) -> Self {
         Self {
-            id: given.subscription_id,
-            lines: given.messages.into_iter().map(Into::into).collect(),
-            end: given.done.then_some(given.error),
+            id: proto.subscription_id,
+            lines: proto.messages.into_iter().map(Into::into).collect(),
+            end: proto.done.then_some(proto.error),
         }
     }
 }
@@ -134,7 +134,7 @@ mod tests {
     use crate::model::{TunnelEnd, TunnelProgram};
 
     #[test]
-    fn orders_and_answers_come_out_as_they_went_in() {
+    fn log_broker_requests_and_batches_round_trip_through_protobuf() {
         let options = LogOptions { follow: true, tail: Some(3), since_ns: 4, stdout: true, stderr: false };
         let read = |options| BrokerRequest::Read {
             id: "a".into(),
@@ -175,8 +175,8 @@ mod tests {
                 origin: Some(api::LogOrigin { service_name: "web".into(), slot: 2 }),
             };
             for end in [None, Some(String::new()), Some("gone".to_owned())] {
-                let answer = LogBatch { id: "a".into(), lines: vec![line.clone()], end };
-                assert_eq!(LogBatch::from(api::PublishLogsMessage::from(answer.clone())), answer);
+                let batch = LogBatch { id: "a".into(), lines: vec![line.clone()], end };
+                assert_eq!(LogBatch::from(api::PublishLogsMessage::from(batch.clone())), batch);
             }
         }
     }

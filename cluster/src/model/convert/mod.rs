@@ -111,106 +111,106 @@ mirror! { Attachment {
 }}
 
 impl From<api::Cluster> for Cluster {
-    fn from(given: api::Cluster) -> Self {
+    fn from(proto: api::Cluster) -> Self {
         Self {
-            id: given.id.into(),
-            meta: given.meta.unwrap_or_default(),
-            spec: given.spec.unwrap_or_default(),
-            root_ca: given.root_ca,
-            default_address_pool: given.default_address_pool,
-            subnet_size: given.subnet_size,
-            data_path_port: given.data_path_port,
-            blacklisted_nodes: given.blacklisted_nodes.into_iter().map(|(id, until)| (id.into(), until)).collect(),
-            removed_raft_ids: given.removed_raft_ids,
-            unlock_key: given.unlock_key,
-            unlock_version: given.unlock_version,
-            longest_cert_expiry_ns: given.longest_cert_expiry_ns,
-            limited_tokens: given.limited_tokens,
-            level: given.level,
-            network_keys: given.network_keys,
-            backup_targets: given.backup_targets,
+            id: proto.id.into(),
+            meta: proto.meta.unwrap_or_default(),
+            spec: proto.spec.unwrap_or_default(),
+            root_ca: proto.root_ca,
+            default_address_pool: proto.default_address_pool,
+            subnet_size: proto.subnet_size,
+            data_path_port: proto.data_path_port,
+            blacklisted_nodes: proto.blacklisted_nodes.into_iter().map(|(id, until)| (id.into(), until)).collect(),
+            removed_raft_ids: proto.removed_raft_ids,
+            unlock_key: proto.unlock_key,
+            unlock_version: proto.unlock_version,
+            longest_cert_expiry_ns: proto.longest_cert_expiry_ns,
+            limited_tokens: proto.limited_tokens,
+            level: proto.level,
+            network_keys: proto.network_keys,
+            backup_targets: proto.backup_targets,
         }
     }
 }
 
 impl From<Cluster> for api::Cluster {
-    fn from(given: Cluster) -> Self {
+    fn from(cluster: Cluster) -> Self {
         Self {
-            id: given.id.into(),
-            meta: Some(given.meta),
-            spec: Some(given.spec),
-            root_ca: given.root_ca,
-            default_address_pool: given.default_address_pool,
-            subnet_size: given.subnet_size,
-            data_path_port: given.data_path_port,
-            blacklisted_nodes: given.blacklisted_nodes.into_iter().map(|(id, until)| (id.into(), until)).collect(),
-            removed_raft_ids: given.removed_raft_ids,
-            unlock_key: given.unlock_key,
-            unlock_version: given.unlock_version,
-            longest_cert_expiry_ns: given.longest_cert_expiry_ns,
-            limited_tokens: given.limited_tokens,
-            level: given.level,
-            network_keys: given.network_keys,
-            backup_targets: given.backup_targets,
+            id: cluster.id.into(),
+            meta: Some(cluster.meta),
+            spec: Some(cluster.spec),
+            root_ca: cluster.root_ca,
+            default_address_pool: cluster.default_address_pool,
+            subnet_size: cluster.subnet_size,
+            data_path_port: cluster.data_path_port,
+            blacklisted_nodes: cluster.blacklisted_nodes.into_iter().map(|(id, until)| (id.into(), until)).collect(),
+            removed_raft_ids: cluster.removed_raft_ids,
+            unlock_key: cluster.unlock_key,
+            unlock_version: cluster.unlock_version,
+            longest_cert_expiry_ns: cluster.longest_cert_expiry_ns,
+            limited_tokens: cluster.limited_tokens,
+            level: cluster.level,
+            network_keys: cluster.network_keys,
+            backup_targets: cluster.backup_targets,
         }
     }
 }
 
 impl From<api::ServiceSpec> for ServiceSpec {
-    fn from(given: api::ServiceSpec) -> Self {
+    fn from(proto: api::ServiceSpec) -> Self {
         Self {
-            annotations: given.annotations.unwrap_or_default(),
-            task: given.task.unwrap_or_default().into(),
-            mode: match given.mode {
+            annotations: proto.annotations.unwrap_or_default(),
+            task: proto.task.unwrap_or_default().into(),
+            mode: match proto.mode {
                 Some(service_spec::Mode::Global(_)) => Mode::Global,
                 Some(service_spec::Mode::Replicated(mode)) => Mode::Replicated(mode.replicas),
                 Some(service_spec::Mode::ReplicatedJob(job)) => Mode::ReplicatedJob(job),
                 Some(service_spec::Mode::GlobalJob(_)) => Mode::GlobalJob,
                 None => Mode::default(),
             },
-            update: given.update.map(Into::into),
-            rollback: given.rollback.map(Into::into),
-            schedule: given.schedule.map(Into::into),
-            endpoint: given.endpoint.unwrap_or_default().into(),
-            autoscale: given.autoscale,
-            rebalance: given.rebalance,
-            rebalance_parallelism: given.rebalance_parallelism,
-            after: given.after,
-            volume_affinity: given.volume_affinity,
-            request_form: given.request_form,
-            no_volume_affinity: given.no_volume_affinity,
-            move_volumes_on_drain: given.move_volumes_on_drain,
-            backups: given.backups,
-            routes: given.routes,
+            update: proto.update.map(Into::into),
+            rollback: proto.rollback.map(Into::into),
+            schedule: proto.schedule.map(Into::into),
+            endpoint: proto.endpoint.unwrap_or_default().into(),
+            autoscale: proto.autoscale,
+            rebalance: proto.rebalance,
+            rebalance_parallelism: proto.rebalance_parallelism,
+            after: proto.after,
+            volume_affinity: proto.volume_affinity,
+            request_form: proto.request_form,
+            no_volume_affinity: proto.no_volume_affinity,
+            move_volumes_on_drain: proto.move_volumes_on_drain,
+            backups: proto.backups,
+            routes: proto.routes,
         }
     }
 }
 
 impl From<ServiceSpec> for api::ServiceSpec {
-    fn from(given: ServiceSpec) -> Self {
+    fn from(spec: ServiceSpec) -> Self {
         Self {
-            annotations: Some(given.annotations),
-            task: Some(given.task.into()),
-            mode: Some(match given.mode {
+            annotations: Some(spec.annotations),
+            task: Some(spec.task.into()),
+            mode: Some(match spec.mode {
                 Mode::Global => service_spec::Mode::Global(api::GlobalService {}),
                 Mode::Replicated(replicas) => service_spec::Mode::Replicated(api::ReplicatedService { replicas }),
                 Mode::ReplicatedJob(job) => service_spec::Mode::ReplicatedJob(job),
                 Mode::GlobalJob => service_spec::Mode::GlobalJob(api::GlobalJob {}),
             }),
-            update: given.update.map(Into::into),
-            rollback: given.rollback.map(Into::into),
-            schedule: given.schedule.map(Into::into),
-            endpoint: Some(given.endpoint.into()),
-            autoscale: given.autoscale,
-            rebalance: given.rebalance,
-            rebalance_parallelism: given.rebalance_parallelism,
-            after: given.after,
-            volume_affinity: given.volume_affinity,
-            request_form: given.request_form,
-            no_volume_affinity: given.no_volume_affinity,
-            move_volumes_on_drain: given.move_volumes_on_drain,
-            backups: given.backups,
-            routes: given.routes,
+            update: spec.update.map(Into::into),
+            rollback: spec.rollback.map(Into::into),
+            schedule: spec.schedule.map(Into::into),
+            endpoint: Some(spec.endpoint.into()),
+            autoscale: spec.autoscale,
+            rebalance: spec.rebalance,
+            rebalance_parallelism: spec.rebalance_parallelism,
+            after: spec.after,
+            volume_affinity: spec.volume_affinity,
+            request_form: spec.request_form,
+            no_volume_affinity: spec.no_volume_affinity,
+            move_volumes_on_drain: spec.move_volumes_on_drain,
+            backups: spec.backups,
+            routes: spec.routes,
         }
     }
 }
@@ -232,13 +232,13 @@ object! { Cluster Node Service Task Network Attachment Blob }
 mod tests {
     use super::*;
 
-    /// What is written back is what was read, apart from parts that were missing and are their defaults now.
+    /// Asserts that a protobuf message round-trips through the model. Missing fields would come back as their defaults.
     fn check<M: From<W>, W: From<M> + Clone + PartialEq + std::fmt::Debug>(written: W) {
         assert_eq!(W::from(M::from(written.clone())), written);
     }
 
     #[test]
-    fn nothing_is_lost_on_the_way_through_the_model() {
+    fn protobuf_objects_round_trip_through_the_model() {
         let annotations = Some(api::Annotations { name: "web".into(), labels: [("a".into(), "b".into())].into() });
         let meta = Some(api::Meta { version: 3, created_at_ns: 4, updated_at_ns: 5 });
         let mut port =

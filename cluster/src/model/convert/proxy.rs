@@ -15,13 +15,13 @@ pub(super) fn encode_entry(entry: &Entry) -> ProxyEntry {
 }
 
 /// Returns `None` for a kind of entry that this release does not know. Routes are never skipped.
-pub(super) fn decode_entry(given: &ProxyEntry) -> Option<Entry> {
-    if let Ok(entry) = serde_json::from_slice(&given.json) {
+pub(super) fn decode_entry(proto: &ProxyEntry) -> Option<Entry> {
+    if let Ok(entry) = serde_json::from_slice(&proto.json) {
         return Some(entry);
     }
     // The parser's error is not logged, since it may quote a private key.
-    tracing::warn!(key = given.key, "cannot decode a part of the proxy's configuration: upgrade this node");
-    let value: Value = serde_json::from_slice(&given.json).ok()?;
+    tracing::warn!(key = proto.key, "cannot decode a part of the proxy's configuration: upgrade this node");
+    let value: Value = serde_json::from_slice(&proto.json).ok()?;
     let service = value.get("Routes")?;
     Some(Entry::Routes(ServiceRoutes {
         service_id: service["service_id"].as_str()?.to_owned(),
@@ -36,14 +36,14 @@ fn decode_route(value: &Value) -> Route {
     fn or_default<'a, T: Deserialize<'a> + Default>(value: &'a Value) -> T {
         T::deserialize(value).unwrap_or_default()
     }
-    let given = &value["matcher"];
+    let matcher_json = &value["matcher"];
     let matcher = || Matcher {
-        host: or_default(&given["host"]),
-        path: or_default(&given["path"]),
-        schemes: or_default(&given["schemes"]),
-        clients: or_default(&given["clients"]),
-        conditions: or_default(&given["conditions"]),
-        priority: or_default(&given["priority"]),
+        host: or_default(&matcher_json["host"]),
+        path: or_default(&matcher_json["path"]),
+        schemes: or_default(&matcher_json["schemes"]),
+        clients: or_default(&matcher_json["clients"]),
+        conditions: or_default(&matcher_json["conditions"]),
+        priority: or_default(&matcher_json["priority"]),
     };
     Route::deserialize(value).unwrap_or_else(|_| Route {
         matcher: matcher(),

@@ -8,49 +8,49 @@ fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// 0 on the wire is none; what no terminal can have is none either.
+/// Returns `None` if a dimension is 0 (unset on the wire) or too large for a terminal.
 fn terminal_size(rows: u32, columns: u32) -> Option<(u16, u16)> {
     let side = |length| u16::try_from(length).ok().filter(|length| *length > 0);
     Some((side(rows)?, side(columns)?))
 }
 
 impl From<TunnelProgram> for api::TunnelProgram {
-    fn from(given: TunnelProgram) -> Self {
-        let (rows, columns) = given.terminal_size.unwrap_or_default();
+    fn from(program: TunnelProgram) -> Self {
+        let (rows, columns) = program.terminal_size.unwrap_or_default();
         Self {
-            args: given.args,
-            env: given.env,
-            user: given.user.unwrap_or_default(),
-            working_dir: given.working_dir.unwrap_or_default(),
-            tty: given.tty,
+            args: program.args,
+            env: program.env,
+            user: program.user.unwrap_or_default(),
+            working_dir: program.working_dir.unwrap_or_default(),
+            tty: program.tty,
             rows: rows.into(),
             columns: columns.into(),
-            stdin: given.stdin,
-            privileged: given.privileged,
-            detached: given.detached,
+            stdin: program.stdin,
+            privileged: program.privileged,
+            detached: program.detached,
         }
     }
 }
 
 impl From<api::TunnelProgram> for TunnelProgram {
-    fn from(given: api::TunnelProgram) -> Self {
+    fn from(proto: api::TunnelProgram) -> Self {
         Self {
-            args: given.args,
-            env: given.env,
-            user: non_empty(given.user),
-            working_dir: non_empty(given.working_dir),
-            tty: given.tty,
-            terminal_size: terminal_size(given.rows, given.columns),
-            stdin: given.stdin,
-            privileged: given.privileged,
-            detached: given.detached,
+            args: proto.args,
+            env: proto.env,
+            user: non_empty(proto.user),
+            working_dir: non_empty(proto.working_dir),
+            tty: proto.tty,
+            terminal_size: terminal_size(proto.rows, proto.columns),
+            stdin: proto.stdin,
+            privileged: proto.privileged,
+            detached: proto.detached,
         }
     }
 }
 
 impl From<TunnelEnd> for End {
-    fn from(given: TunnelEnd) -> Self {
-        match given {
+    fn from(end: TunnelEnd) -> Self {
+        match end {
             TunnelEnd::Program(program) => Self::Program(program.into()),
             TunnelEnd::Attach { stdin } => Self::Attach(api::TunnelAttach { stdin }),
             TunnelEnd::Port(port) => Self::Port(port.into()),

@@ -25,7 +25,7 @@ use crate::store::Store;
 use crate::transport;
 use crate::transport::Caller;
 
-/// Pause between two rounds of calls, milliseconds before they are scaled.
+/// Pause between batches of announcements, in milliseconds before scaling.
 const PAUSE_MS: u64 = 1000;
 /// Backoff limit while the same nodes do not respond: one of them may be switched on months later.
 const PAUSE_MAX_MS: u64 = 30_000;
@@ -72,22 +72,22 @@ impl ActiveNode {
     }
 
     async fn run_address_announcements(&self) {
-        let (mut told, mut before, mut pause) = (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
+        let (mut notified, mut before, mut pause) = (BTreeSet::from([self.identity().node_id]), Vec::new(), PAUSE_MS);
         loop {
-            let missed = self.disconnected_nodes(&told);
+            let missed = self.disconnected_nodes(&notified);
             pause = if !missed.is_empty() && missed == before { (pause * 2).min(PAUSE_MAX_MS) } else { PAUSE_MS };
             let calls = stream::iter(missed.clone()).map(|(node, at)| self.announce_address_to(node, at));
-            told.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
+            notified.extend(calls.buffer_unordered(CALLS_MAX).collect::<Vec<_>>().await.into_iter().flatten());
             before = missed;
             self.clock().sleep(self.config.timing.scaled_millis(pause)).await;
         }
     }
 
-    /// The nodes that have no session and are not in `told`, with their last known addresses.
-    fn disconnected_nodes(&self, told: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
+    /// The nodes that have no session and are not in `notified`, with their last known addresses.
+    fn disconnected_nodes(&self, notified: &BTreeSet<NodeId>) -> Vec<(NodeId, SocketAddr)> {
         let Some(view) = self.manager.borrow().as_ref().map(|manager| manager.raft().view()) else { return Vec::new() };
         let is_missed = |node: &Node| node.status.state != NodeState::Ready && !node.has_left();
-        let nodes = view.nodes().values().filter(|node| is_missed(node) && !told.contains(&node.id));
+        let nodes = view.nodes().values().filter(|node| is_missed(node) && !notified.contains(&node.id));
         nodes
             .filter_map(|node| Some((node.id.clone(), SocketAddr::new(node.data_path()?.parse().ok()?, NODE_PORT))))
             .collect()
@@ -102,7 +102,12 @@ impl ActiveNode {
                 .map_err(|error| format_error_chain(&error))?;
             MovesClient::new(channel).tell_address(request).await.map_err(|status| transport::describe_status(&status))
         };
-        match self.clock().timeout(timing.connect_timeout(), call).await.unwrap_or_else(|late| Err(late.to_string())) {
+        match self
+            .clock()
+            .timeout(timing.connect_timeout(), call)
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.to_string()))
+        {
             Ok(_) => Some(node),
             Err(reason) => {
                 tracing::debug!(node.id = %node, addr = %at, reason, "cannot announce this manager's address to the node");
@@ -119,11 +124,11 @@ impl Moves for ActiveNode {
         request: Request<TellAddressRequest>,
     ) -> Result<Response<TellAddressResponse>, Status> {
         let caller = request.extensions().get::<transport::Peer>().and_then(|peer| peer.caller.as_ref());
-        let (known, addr) = (self.managers.known_managers(), &request.get_ref().addr);
-        let managers = with_updated_manager_address(&known, caller, addr)?;
-        if managers != known {
+        let (current, addr) = (self.managers.known_managers(), &request.get_ref().addr);
+        let managers = with_updated_manager_address(&current, caller, addr)?;
+        if managers != current {
             tracing::info!(addr, "a manager has a new address");
-            // The last message is followed again and again.
+            // Update the last session message too, because it is applied repeatedly.
             self.session.send_modify(|last| last.iter_mut().for_each(|last| last.managers.clone_from(&managers)));
             self.update_managers(managers).map_err(|error| Status::unavailable(format_error_chain(&error)))?;
         }
@@ -131,14 +136,14 @@ impl Moves for ActiveNode {
     }
 }
 
-/// The `known` managers, with the address of `caller` set to `addr`.
+/// The `current` managers, with the address of `caller` set to `addr`.
 fn with_updated_manager_address(
-    known: &[ManagerPeer],
+    current: &[ManagerPeer],
     caller: Option<&Caller>,
     addr: &str,
 ) -> Result<Vec<ManagerPeer>, Status> {
     let id = caller.filter(|caller| caller.role == NodeRole::Manager).map(|caller| caller.node_id.as_str());
-    let mut managers = known.to_vec();
+    let mut managers = current.to_vec();
     let moved = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
     let moved = moved.ok_or_else(|| Status::permission_denied("this node does not know the caller as a manager"))?;
     transport::parse_address(addr, crate::DEFAULT_PORT).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -153,19 +158,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_known_manager_is_believed_and_only_of_itself() {
+    fn address_announcement_is_accepted_only_from_known_manager_for_itself() {
         let peer = |id: &str, addr: &str| ManagerPeer { node_id: id.to_owned(), addr: addr.to_owned() };
-        let known = [peer("a", "10.0.0.1:2377"), peer("b", "10.0.0.2:2377"), peer("", "10.0.0.3:2377")];
-        let told = |who: Option<(&str, NodeRole)>, addr| {
+        let managers = [peer("a", "10.0.0.1:2377"), peer("b", "10.0.0.2:2377"), peer("", "10.0.0.3:2377")];
+        let announce = |identity: Option<(&str, NodeRole)>, addr| {
             let caller =
-                who.map(|(id, role)| Caller { node_id: id.into(), role, cluster_id: String::new(), addr: None });
-            with_updated_manager_address(&known, caller.as_ref(), addr).map_err(|status| status.code())
+                identity.map(|(id, role)| Caller { node_id: id.into(), role, cluster_id: String::new(), addr: None });
+            with_updated_manager_address(&managers, caller.as_ref(), addr).map_err(|status| status.code())
         };
         let (manager, new) = (Some(("b", NodeRole::Manager)), "10.0.0.9:2377");
-        assert_eq!(told(manager, new), Ok(vec![known[0].clone(), peer("b", new), known[2].clone()]));
-        assert_eq!(told(manager, "no where"), Err(Code::InvalidArgument));
+        assert_eq!(announce(manager, new), Ok(vec![managers[0].clone(), peer("b", new), managers[2].clone()]));
+        assert_eq!(announce(manager, "no where"), Err(Code::InvalidArgument));
         for other in [None, Some(("b", NodeRole::Worker)), Some(("c", NodeRole::Manager))] {
-            assert_eq!(told(other, new), Err(Code::PermissionDenied), "{other:?}");
+            assert_eq!(announce(other, new), Err(Code::PermissionDenied), "{other:?}");
         }
     }
 }

@@ -19,7 +19,7 @@ const RECHECK_MS: u64 = 5000;
 impl ActiveNode {
     pub(super) async fn run_certificate_renewal(self: Arc<Self>) {
         let mut credentials = self.tls.watch_credentials();
-        // Asked for while no manager could answer.
+        // Set if a renewal was requested while no manager could respond.
         let mut at_once = false;
         loop {
             credentials.borrow_and_update();
@@ -91,8 +91,8 @@ impl ActiveNode {
         let key = NodeKey::generate()?;
         let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await?;
         let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
-        let asked = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
-        let issued = asked.inspect_err(|_| self.managers.fail_over())?;
+        let response = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
+        let issued = response.inspect_err(|_| self.managers.fail_over())?;
         let (root, clock) = (self.files.read_root_ca_pem()?, &self.config.surroundings.clock);
         ca::verify_issued_certificate(&root, &issued.chain_pem, key.key_pem.as_bytes(), &self.identity(), clock)?;
         self.install_certificate(&key, &issued.chain_pem)?;
@@ -127,20 +127,21 @@ impl ActiveNode {
     /// leader in the next session.
     pub(super) async fn apply_root_rotation(&self, message: &SessionMessage) -> Result<(), NodeError> {
         let roots = &message.root_ca_pem;
-        let has_news = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;
-        if has_news {
-            // This node's own certificate is the first that others would refuse.
+        let roots_changed = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;
+        if roots_changed {
+            // Verify this node's certificate against the new roots first: otherwise other nodes would reject it.
             crate::transport::verify_pem_chain(roots, &self.files.read_node_certificate_pem()?, self.clock().now())?;
             self.files.save_root_ca_pem(roots)?;
             self.reload_credentials()?;
             tracing::info!("updated the trusted root certificates to those of the swarm");
         }
-        let signer = if has_news { self.read_trust_status().signer } else { self.authority.borrow().signer.clone() };
+        let signer =
+            if roots_changed { self.read_trust_status().signer } else { self.authority.borrow().signer.clone() };
         let is_due = !message.signer.is_empty() && message.signer != signer;
         if is_due {
             self.renew_certificate().await?;
         }
-        if has_news || is_due {
+        if roots_changed || is_due {
             self.publish_trust_status();
         }
         Ok(())
@@ -148,11 +149,11 @@ impl ActiveNode {
 
     /// Publishes this node's signer and trusted roots to the leader, if they have changed.
     pub(super) fn publish_trust_status(&self) {
-        let standing = self.read_trust_status();
-        self.authority.send_if_modified(|told| {
-            let is_news = *told != standing;
-            *told = standing;
-            is_news
+        let status = self.read_trust_status();
+        self.authority.send_if_modified(|published| {
+            let changed = *published != status;
+            *published = status;
+            changed
         });
     }
 

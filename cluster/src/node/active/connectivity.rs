@@ -56,7 +56,7 @@ pub(in crate::node) struct LeaderProbe {
 
 impl LeaderProbe {
     pub(in crate::node) fn server(raft: &Arc<RaftNode>, parts: &ManagerDeps) -> ConnectivityServer<Self> {
-        let clock = parts.surroundings.clock.clone();
+        let clock = parts.env.clock.clone();
         let dialer = NodeDialer { tls: parts.tls.clone(), timing: parts.timing, clock };
         ConnectivityServer::new(Self { raft: raft.clone(), dialer, leader_id: parts.state.node_id.clone() })
     }

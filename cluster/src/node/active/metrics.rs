@@ -105,7 +105,7 @@ fn register_problem_metrics(view: &View, evaluation: &Evaluation, registry: &mut
 
 fn register_disk_metrics(view: &View, reports: &NodeReports, registry: &mut Registry) {
     let reports = reports.snapshot();
-    let mut register = |what, value: fn(&FilesystemUsage) -> u64| {
+    let mut register = |metric, value: fn(&FilesystemUsage) -> u64| {
         let disks = reports.iter().flat_map(|(id, report)| {
             let measured = report.health.iter().flat_map(|health| &health.disks).filter(|disk| disk.error.is_empty());
             measured.map(move |disk| {
@@ -113,7 +113,7 @@ fn register_disk_metrics(view: &View, reports: &NodeReports, registry: &mut Regi
                 (labels, i64::try_from(value(disk)).unwrap_or(i64::MAX))
             })
         });
-        register_series(registry, what, disks);
+        register_series(registry, metric, disks);
     };
     register(("skep_disk_used_bytes", "Used space on a node's file system"), |disk| disk.used_bytes);
     register(("skep_disk_available_bytes", "Free space on a node's file system"), |disk| disk.available_bytes);
@@ -172,9 +172,9 @@ fn state_label(name: &str, prefix: &str) -> String {
 }
 
 /// Counts the occurrences of each value.
-fn count_occurrences(words: impl Iterator<Item = String>) -> impl Iterator<Item = (String, u64)> {
+fn count_occurrences(values: impl Iterator<Item = String>) -> impl Iterator<Item = (String, u64)> {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-    words.for_each(|word| *counts.entry(word).or_default() += 1);
+    values.for_each(|value| *counts.entry(value).or_default() += 1);
     counts.into_iter()
 }
 
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_swarm_of_a_thousand_tasks_is_told_in_a_few_lines() {
+    fn swarm_metrics_for_thousand_tasks_stay_under_60_lines() {
         let services = (0..20).map(|number| {
             let mut service = Service { id: format!("s{number}").into(), ..Service::default() };
             service.spec.annotations.name = format!("web{number}");

@@ -16,7 +16,7 @@ impl ActiveNode {
             return None;
         }
         let state = self.state().clone();
-        let own = ManagerPeer { node_id: state.node_id, addr: state.advertise_addr };
+        let local = ManagerPeer { node_id: state.node_id, addr: state.advertise_addr };
         let raft = self.manager.borrow().as_ref().map(|manager| manager.raft().clone());
         let (position, managers) = match &raft {
             Some(raft) => {
@@ -28,13 +28,13 @@ impl ActiveNode {
                 self.managers.known_managers(),
             ),
         };
-        let others = managers.into_iter().filter(|manager| manager.node_id != own.node_id);
-        let asked = others.map(|manager| async move {
+        let others = managers.into_iter().filter(|manager| manager.node_id != local.node_id);
+        let queries = others.map(|manager| async move {
             let position = self.query_raft_log_position(&manager.addr).await;
             to_manager_position(manager, position)
         });
-        let others = join_all(asked).await;
-        let mut all = vec![to_manager_position(own, position)];
+        let others = join_all(queries).await;
+        let mut all = vec![to_manager_position(local, position)];
         all.extend(others);
         // A manager that restarted without a quorum has applied nothing since its snapshot.
         if let Some(view) = raft.map(|raft| raft.uncommitted_view()) {
@@ -47,10 +47,10 @@ impl ActiveNode {
     }
 
     async fn query_raft_log_position(&self, addr: &str) -> Result<PositionResponse, String> {
-        let asking = async {
+        let query = async {
             let channel = self.peers.channel(addr).map_err(|error| error.to_string())?;
             match RaftMembershipClient::new(channel).position(PositionRequest {}).await {
-                Ok(answer) => Ok(answer.into_inner()),
+                Ok(response) => Ok(response.into_inner()),
                 // An older release without this call: it is reachable, but gives no position.
                 Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
                 Err(status) => Err(match refusal_reason(&status) {
@@ -59,15 +59,22 @@ impl ActiveNode {
                 }),
             }
         };
-        let answer = self.clock().timeout(self.config.timing.connect_timeout(), asking).await;
-        answer.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        let response = self.clock().timeout(self.config.timing.connect_timeout(), query).await;
+        response.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 }
 
 fn to_manager_position(manager: ManagerPeer, position: Result<PositionResponse, String>) -> ManagerPosition {
-    let (silence, PositionResponse { leads, newest }) = match position {
+    let (silence, PositionResponse { leads: is_leader, newest }) = match position {
         Ok(position) => (String::new(), position),
         Err(reason) => (reason, PositionResponse::default()),
     };
-    ManagerPosition { node_id: manager.node_id, addr: manager.addr, hostname: String::new(), silence, leads, newest }
+    ManagerPosition {
+        node_id: manager.node_id,
+        addr: manager.addr,
+        hostname: String::new(),
+        silence,
+        leads: is_leader,
+        newest,
+    }
 }

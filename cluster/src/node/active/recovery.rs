@@ -32,7 +32,7 @@ impl ActiveNode {
                 "--force-new-cluster is for a manager, which has the swarm's state; this node is a worker: run it on a manager",
             ));
         }
-        // The caller sets them afterwards, when it is too late to refuse.
+        // Validate the settings now: the caller applies them afterwards, when it is too late to reject the request.
         bootstrap::check_swarm_settings(request)?;
         let addresses = self.requested_addresses(request)?;
         {
@@ -44,8 +44,8 @@ impl ActiveNode {
             let (id, key) = (self.identity().node_id, self.files.disk_key());
             let first = bootstrap::build_recovery_transaction(&view, &id, &addresses.advertise, self.clock().now_ns());
             self.files.reset_raft_log(|path| bootstrap::save_bootstrap_transaction(path, &key, &first))?;
-            let alone = KnownManager { node_id: id.to_string(), addr: addresses.advertise.clone() };
-            self.switch_addresses(addresses, |managers| *managers = vec![alone])?;
+            let sole_manager = KnownManager { node_id: id.to_string(), addr: addresses.advertise.clone() };
+            self.switch_addresses(addresses, |managers| *managers = vec![sole_manager])?;
             self.start_manager(Some(listener)).await?;
         }
         self.wait_for_swarm_init().await
@@ -72,11 +72,11 @@ impl ActiveNode {
             cluster.level = cluster.level.max(RECORDS_SINCE);
             role = separate_writer(&view, self.config.surroundings.chance.id());
         }
-        let (mut actions, own) = (vec![update(cluster)], self.identity());
+        let (mut actions, local_node) = (vec![update(cluster)], self.identity());
         actions.extend(role);
         actions.extend(view.pause_alert_targets(crate::store::alerts::is_heartbeat));
-        if !view.nodes().contains_key(&own.node_id) {
-            actions.push(create(ca::new_node(&own, NodeAvailability::Active)));
+        if !view.nodes().contains_key(&local_node.node_id) {
+            actions.push(create(ca::new_node(&local_node, NodeAvailability::Active)));
         }
         let changes = StoreTransaction { actions, time_ns: self.clock().now_ns(), ..StoreTransaction::default() };
         let changed = view.apply_transaction(&changes, view.version() + 1);
@@ -86,12 +86,12 @@ impl ActiveNode {
 
     fn requested_addresses(&self, request: &InitRequest) -> Result<Addresses, NodeError> {
         let state = self.state().clone();
-        let or = |asked: &str, known: String| if asked.is_empty() { known } else { asked.to_owned() };
+        let or = |requested: &str, current: String| if requested.is_empty() { current } else { requested.to_owned() };
         let listen = or(&request.listen_addr, state.listen_addr);
         let data_path = match (request.advertise_addr.as_str(), request.data_path_addr.as_str()) {
             ("", "") => state.data_path_addr,
-            // That of the new address, if none is named.
-            (_, asked) => asked.to_owned(),
+            // If empty, the data path address defaults to the new advertise address.
+            (_, requested) => requested.to_owned(),
         };
         parse_addresses(&listen, &or(&request.advertise_addr, state.advertise_addr), &data_path)
     }
@@ -127,20 +127,20 @@ impl ActiveNode {
             }
             let state = self.state().clone();
             let found = addresses::detect_address_change(&state);
-            let trouble = found.error_message();
-            if !trouble.is_empty() && trouble != get_locked_string(&self.address_trouble) {
-                tracing::warn!(error = trouble, "the node's swarm address is missing on this host; waiting for it");
+            let message = found.error_message();
+            if !message.is_empty() && message != get_locked_string(&self.address_error) {
+                tracing::warn!(error = message, "the node's swarm address is missing on this host; waiting for it");
             }
-            set_locked_string(&self.address_trouble, trouble);
+            set_locked_string(&self.address_error, message);
             let followed = match found {
                 AddressChange::Same | AddressChange::Lost(_) => {
                     suspected = None;
                     Ok(())
                 }
-                AddressChange::Seen(own, beside) => {
+                AddressChange::Seen(local_flags, other_addresses) => {
                     suspected = None;
-                    self.state().own = own;
-                    self.state().beside = beside;
+                    self.state().own = local_flags;
+                    self.state().beside = other_addresses;
                     self.save_state()
                 }
                 // Confirmed by two polls, since an address that is being reconfigured disappears briefly.

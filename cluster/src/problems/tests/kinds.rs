@@ -11,7 +11,7 @@ use crate::api::{
     RouteAuthority, RouteCertificate, RouteFailure, VolumeData, VolumeOperation, VolumePhase,
 };
 use crate::model::{Mount, NodeAvailability, ProxySpec, UpdateConfig, UpdateFailureAction};
-use crate::releases::probe::Answer;
+use crate::releases::probe::ProbeOutcome;
 use crate::sim::scale;
 use crate::store::create;
 use crate::store::releases::release_key;
@@ -68,7 +68,7 @@ const CASES: &[Case] = &[
     ("backup-overdue swarm", "overdue", |s| { s.operation(SwarmBackup, VolumePhase::Scheduled); s.world.pass(61 * SECOND) }, |s| s.change_cluster(|it| it.backup_targets.clear())),
     ("proxy swarm", "the proxy is off", |s| { s.route("off"); s.change_cluster(|it| it.spec.proxy = None) }, REMOVE),
     ("proxy b", "port 80", |s| { s.route("off"); s.proxy_error("port 80") }, |s| s.proxy_error("")),
-    ("route web.example.com", "refused on port 80", |s| { s.route("off"); s.probe(Answer::Refused) }, |s| s.probe(Answer::Accepted)),
+    ("route web.example.com", "refused on port 80", |s| { s.route("off"); s.probe(ProbeOutcome::Refused) }, |s| s.probe(ProbeOutcome::Accepted)),
     ("route web.example.com", "the proxy on b", |s| { s.route("off"); s.health("b").failing_routes = vec![refusal()] }, HEALTHY),
     ("route-certificate web.example.com", "ACME is off", |s| s.route("acme"), REMOVE),
     ("route-certificate web.example.com", "expires in", |s| s.internal_route(900, 13), REMOVE),
@@ -101,17 +101,17 @@ fn a_manager_with_a_full_disk_is_not_treated_as_gone() {
 fn every_kind_opens_with_a_cause_and_a_remedy_and_ends() {
     let mut kinds = BTreeSet::new();
     let mut failures = Vec::new();
-    for (expected, words, cause, repair) in CASES {
+    for (expected, expected_cause, cause, repair) in CASES {
         let mut swarm = Swarm::new();
         cause(&mut swarm);
         let problems = swarm.evaluate().problems;
-        if swarm.listed() != *expected || !problems[0].cause.contains(words) || problems[0].remedy.is_empty() {
-            failures.push(format!("{expected} ({words}) did not open: {problems:?}"));
+        if swarm.listed() != *expected || !problems[0].cause.contains(expected_cause) || problems[0].remedy.is_empty() {
+            failures.push(format!("{expected} ({expected_cause}) did not open: {problems:?}"));
         }
         repair(&mut swarm);
         let after = swarm.evaluate();
         if !after.problems.is_empty() || !after.unchecked.is_empty() || problems.iter().any(|it| after.is_unknown(it)) {
-            failures.push(format!("{expected} ({words}) did not end: {after:?}"));
+            failures.push(format!("{expected} ({expected_cause}) did not end: {after:?}"));
         }
         kinds.extend(problems.iter().map(|problem| problem.kind.parse::<Kind>().unwrap()));
     }
@@ -194,7 +194,7 @@ impl Swarm {
         let routes = vec![format!("host=web.example.com,target=80,tls={tls}")];
         self.create(ServiceSpec { routes, ..replicated(1, "app") }, 10);
         assert!(self.evaluate().has_pending_checks, "a route that was not probed is not known to work");
-        self.probe(Answer::Accepted);
+        self.probe(ProbeOutcome::Accepted);
     }
 
     fn internal_route(&mut self, root_days: u64, leaf_days: i64) {
@@ -206,10 +206,10 @@ impl Swarm {
         self.world.pass(3600 * SECOND);
     }
 
-    fn probe(&mut self, answer: Answer) {
+    fn probe(&mut self, result: ProbeOutcome) {
         let (task, ports) =
             (self.world.up("web")[0].id.clone(), self.world.view.services()["web"].route_ports().to_vec());
-        let probe = Probe { task, ports, answers: [(80, answer)].into(), time: Instant::now() };
+        let probe = Probe { task, ports, results: [(80, result)].into(), time: Instant::now() };
         self.reports.probes.insert("web".into(), Arc::new(probe));
     }
 

@@ -116,7 +116,7 @@ impl Oracle {
         self.violated.insert(invariant);
     }
 
-    fn residents<'a>(&'a mut self, at: &'a Location) -> impl Iterator<Item = &'a mut SlotData> {
+    fn slots_at<'a>(&'a mut self, at: &'a Location) -> impl Iterator<Item = &'a mut SlotData> {
         self.slots.values_mut().filter(move |data| data.home == *at)
     }
 
@@ -136,19 +136,19 @@ impl Oracle {
         let data = self.slots.entry(Slot::new(at, service, number)).or_default();
         (data.expected, data.home, data.service) = (files.clone(), at.clone(), service.to_owned());
         // Slots that share a copy have each other's writes.
-        for data in self.residents(at).filter(|data| files.includes(&data.expected)) {
+        for data in self.slots_at(at).filter(|data| files.includes(&data.expected)) {
             data.lineage.extend(&files.writes);
         }
     }
 
     /// The slots of `from` follow their volume.
     pub(super) fn relocate(&mut self, from: &Location, to: &Location) {
-        self.residents(from).for_each(|data| data.home = to.clone());
+        self.slots_at(from).for_each(|data| data.home = to.clone());
     }
 
     /// The operator has put these files in a volume.
     pub(super) fn replace(&mut self, at: &Location, files: &Files) {
-        for data in self.residents(at) {
+        for data in self.slots_at(at) {
             data.expected = files.clone();
             data.lineage.extend(&files.writes);
         }
@@ -177,7 +177,7 @@ impl Oracle {
         mounts: impl Fn(&str) -> bool,
     ) -> Option<String> {
         let mut deprived = None;
-        for data in self.residents(at) {
+        for data in self.slots_at(at) {
             if !mounts(&data.service) {
                 (data.expected, data.home) = Default::default();
             } else if !data.expected.writes.is_empty() && files.includes(&data.expected) {

@@ -21,12 +21,12 @@ pub(super) struct Volume {
     pub files: Files,
     pub data: LocalData,
     /// Why a prune keeps it; empty if it does not.
-    pub kept_for: String,
+    pub keep_reason: String,
 }
 
 impl Volume {
     fn new(files: Files, identity: DataIdentity) -> Self {
-        Self { files, data: LocalData::new(identity, false), kept_for: String::new() }
+        Self { files, data: LocalData::new(identity, false), keep_reason: String::new() }
     }
 }
 
@@ -48,32 +48,32 @@ pub(super) struct Host {
 impl Swarm {
     /// Checks and creates a task's volumes. The error is why it waits.
     pub(super) fn admit(&mut self, task: &Task) -> Result<(), Box<TaskReport>> {
-        let chance = self.world.chance.clone();
+        let rng = self.world.rng.clone();
         let disk = &mut self.host(&task.node_id).disk;
         for (name, expected) in data_guard::expectations(task).unwrap() {
-            let problem = data_guard::inspect(&expected, disk.get_mut(&name).map(|it| &mut it.data), &chance.id());
+            let problem = data_guard::inspect(&expected, disk.get_mut(&name).map(|it| &mut it.data), &rng.id());
             if data_guard::blocks(expected.rule(), problem) {
                 let text = data_guard::describe(problem, &name, &task.node_id).unwrap();
                 return Err(task.clone().with_error(TaskCause::data_unavailable(&name), &text).to_report().into());
             }
         }
         for name in task.volume_names(None) {
-            let identity = DataIdentity { id: chance.id(), ..DataIdentity::default() };
+            let identity = DataIdentity { id: rng.id(), ..DataIdentity::default() };
             disk.entry(name).or_insert(Volume::new(Files::default(), identity));
         }
         Ok(())
     }
 
     pub(super) fn answer_probe(&mut self, probe: &Probe) -> VolumeStepResult {
-        let (chance, release) = (self.world.chance.clone(), self.release);
+        let (rng, release) = (self.world.rng.clone(), self.release);
         let disk = &mut self.host(&probe.node_id).disk;
         if release == Release::V0_2 {
             return VolumeStepResult { volumes: disk.keys().cloned().collect(), ..VolumeStepResult::default() };
         }
         let mut findings = DataProbeResult::default();
         for (name, request) in &probe.volumes {
-            let problem = data_guard::probe(request, disk.get_mut(name).map(|it| &mut it.data), &chance.id()).into();
-            disk.entry(name.clone()).and_modify(|volume| volume.kept_for.clone_from(&request.kept_for));
+            let problem = data_guard::probe(request, disk.get_mut(name).map(|it| &mut it.data), &rng.id()).into();
+            disk.entry(name.clone()).and_modify(|volume| volume.keep_reason.clone_from(&request.kept_for));
             let identity = disk.get(name).map(|volume| volume.data.identity.clone());
             findings.volumes.insert(name.clone(), DataFinding { identity, problem });
         }
@@ -163,7 +163,7 @@ impl Swarm {
             let saved = item.snapshot.as_ref().and_then(|entry| self.repository.find(&entry.id));
             let saved = saved.filter(|saved| !saved.is_damaged).ok_or("the snapshot is damaged or missing")?;
             let local = self.hosts[node].disk.get(&item.volume).map(|volume| &volume.data.identity);
-            let identity = catalog::restored_identity(item, &entries, local, &self.world.chance.id());
+            let identity = catalog::restored_identity(item, &entries, local, &self.world.rng.id());
             let files = Oracle::rewind(&saved, &self.repository.snapshots());
             volumes.insert(item.volume.clone(), Volume::new(files, identity));
         }
@@ -205,7 +205,7 @@ impl Swarm {
             slots: &details.slots,
             series: &operation.series,
             operation_id: &operation.id,
-            set: &self.world.chance.id(),
+            set: &self.world.rng.id(),
             now_ns: self.world.now_ns() + self.hosts[node].clock_offset_ns,
         };
         let saved = match request.find_saved(&self.repository.entries(), &live[&operation.volumes[0]].data.identity) {

@@ -37,7 +37,7 @@ pub(super) const DAY: i64 = 24 * 3600 * SECOND;
 const NODES: usize = 3;
 const ROUNDS_MAX: usize = 1000;
 /// Longer than a restart delay and an update's monitor.
-const PATIENCE_NS: i64 = 12 * SECOND;
+const TIMEOUT_NS: i64 = 12 * SECOND;
 const PROBE_ROUND: Duration = Duration::from_secs(2);
 /// The manual promises that a revert by more than this is noticed.
 const PROBE_PERIOD: Duration = Duration::from_secs(30);
@@ -58,29 +58,22 @@ pub(super) struct Swarm {
 }
 
 impl Swarm {
-    /// All swarms share `chance`, so that their IDs differ.
-    fn with_state(
-        index: usize,
-        release: Release,
-        view: View,
-        repository: Arc<Repository>,
-        chance: Arc<Seeded>,
-    ) -> Self {
+    /// All swarms share `rng`, so that their IDs differ.
+    fn with_state(index: usize, release: Release, view: View, repository: Arc<Repository>, rng: Arc<Seeded>) -> Self {
         let mut world = World::new(0, 0);
-        let (env, stop) =
-            (AgentEnv::simulated(Arc::new(world.clock.clone()), chance.clone()), CancellationToken::new());
+        let (env, stop) = (AgentEnv::simulated(Arc::new(world.clock.clone()), rng.clone()), CancellationToken::new());
         let store = Arc::new(MemoryStore::with_view(view).with_clock(env.clock.clone()));
         let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
         let control = ControlService::new(store.clone(), None, logs, Timing::default(), env, stop);
         world.control = control.with_volume_steps(repository.clone());
-        (world.view, world.store, world.chance) = (store.view(), store, chance);
+        (world.view, world.store, world.rng) = (store.view(), store, rng);
         let (hosts, removed, states, next_node, planner, elapsed) = Default::default();
         Self { index, release, world, hosts, repository, removed, states, next_node, planner, elapsed }
     }
 
     /// Its nodes have the same host names as those of any other new swarm.
-    pub(super) fn new(index: usize, release: Release, repository: Arc<Repository>, chance: Arc<Seeded>) -> Self {
-        let mut swarm = Self::with_state(index, release, View::default(), repository, chance);
+    pub(super) fn new(index: usize, release: Release, repository: Arc<Repository>, rng: Arc<Seeded>) -> Self {
+        let mut swarm = Self::with_state(index, release, View::default(), repository, rng);
         // Leaves room to set the clock back.
         swarm.world.pass(1000 * DAY);
         let target = BackupTarget { name: TARGET.into(), password_secret: "password".into(), ..Default::default() };
@@ -103,7 +96,7 @@ impl Swarm {
     /// A swarm on new hosts, from a saved state of this one.
     pub(super) fn restored(&self, index: usize, state: &View) -> Self {
         let view = View::from_snapshot(state.to_snapshot());
-        let mut swarm = Self::with_state(index, self.release, view, self.repository.clone(), self.world.chance.clone());
+        let mut swarm = Self::with_state(index, self.release, view, self.repository.clone(), self.world.rng.clone());
         swarm.world.change_leader(self.world.now_ns() - swarm.world.now_ns());
         let unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
         let actions = match self.release {
@@ -252,7 +245,7 @@ impl Swarm {
             oracle.unwarned.retain(|id, _| tasks.get(id.as_str()).is_none_or(|task| task.volume_warning.is_empty()));
             match wake_ns - self.world.now_ns() {
                 _ if self.world.view.version() != version => self.world.pass(SECOND / 100),
-                wait_ns @ ..=PATIENCE_NS => self.world.pass(wait_ns.max(1)),
+                wait_ns @ ..=TIMEOUT_NS => self.world.pass(wait_ns.max(1)),
                 _ => {
                     for detail in std::mem::take(&mut oracle.unwarned).into_values() {
                         oracle.violate(Invariant::NoSilentStartOnOtherData, detail);
@@ -266,13 +259,13 @@ impl Swarm {
 
     /// Returns when a reconciler has to run again.
     fn reconcile(&mut self) -> i64 {
-        let (mut brains, mut wake_ns) = (std::mem::take(&mut self.world.brains), i64::MAX);
-        for reconciler in brains.all() {
-            let decision = reconciler.decide(&self.world.view, self.world.now_ns(), &mut || self.world.chance.id());
+        let (mut reconcilers, mut wake_ns) = (std::mem::take(&mut self.world.reconcilers), i64::MAX);
+        for reconciler in reconcilers.all() {
+            let decision = reconciler.decide(&self.world.view, self.world.now_ns(), &mut || self.world.rng.id());
             wake_ns = wake_ns.min(decision.wake_at.unwrap_or(i64::MAX));
             decision.changes.into_iter().for_each(|unit| self.world.commit(unit));
         }
-        self.world.brains = brains;
+        self.world.reconcilers = reconcilers;
         wake_ns
     }
 

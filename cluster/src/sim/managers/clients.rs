@@ -27,29 +27,29 @@ use crate::env::{Chance, Clock, SeededRng};
 use crate::error::{UNTOUCHED_METADATA, error_kind_of_status};
 use crate::transport::Caller;
 
-/// The label that tells what a call has made of a service. No two calls write the same.
+/// The label that holds the value that a call wrote to a service. No two calls write the same value.
 const VALUE: &str = "value";
 
-/// What the clients call for: few, so that they get in each other's way, and by names with which no id begins.
+/// The services that the clients use: few, so that calls conflict, and with names that are no prefix of any ID.
 const SERVICES: [&str; 3] = ["the-web", "the-db", "the-mail"];
-/// Behind every moment.
+/// A logical time after all real ones.
 const NEVER: usize = 1 << 40;
 
-/// What a call came to.
+/// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// There was no such service, and now there is one with this value.
     Created(u64),
-    /// There was one already.
+    /// The service already existed.
     Exists,
-    /// It had the one value, and now it has the other.
+    /// The service changed from the first value to the second.
     Changed(u64, u64),
     Removed,
-    /// There is none.
+    /// The service does not exist.
     Missing,
-    /// It has this value.
+    /// The service has this value.
     Read(u64),
-    /// Nobody has said whether it was done, or will be.
+    /// The call got no response: it may have been applied, or may be applied later.
     MayCreate(u64),
     MayChange(u64, u64),
     MayRemove,
@@ -61,7 +61,7 @@ impl Outcome {
     }
 }
 
-/// One service: its value, if there is one.
+/// The model of one service: its value, if it exists.
 struct OneService;
 
 impl Specification for OneService {
@@ -92,23 +92,23 @@ impl Specification for OneService {
 struct Done {
     client: usize,
     service: &'static str,
-    /// Its place among all beginnings and ends.
-    begun: usize,
+    /// The logical start time, among the starts and ends of all calls.
+    started: usize,
     ended: usize,
     outcome: Outcome,
 }
 
 impl std::fmt::Display for Done {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { client, begun, ended, outcome, .. } = self;
+        let Self { client, started, ended, outcome, .. } = self;
         match outcome.is_known() {
-            true => write!(f, "{begun:4} to {ended:4}, client {client}: {outcome:?}"),
-            false => write!(f, "{begun:4} to    ?, client {client}: {outcome:?}"),
+            true => write!(f, "{started:4} to {ended:4}, client {client}: {outcome:?}"),
+            false => write!(f, "{started:4} to    ?, client {client}: {outcome:?}"),
         }
     }
 }
 
-/// All calls that may have changed something, or have seen something.
+/// All calls that observed the state or may have changed it.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     moments: usize,
@@ -125,35 +125,35 @@ impl Calls {
         self.done.len()
     }
 
-    /// Of how many nobody knows what they came to.
+    /// The number of calls with an unknown outcome.
     pub(super) fn unknown(&self) -> usize {
         self.done.iter().filter(|done| !done.outcome.is_known()).count()
     }
 
-    /// Looks for the order.
+    /// Checks that the calls are linearizable.
     ///
     /// # Errors
-    /// The calls to a service for which there is none.
+    /// The calls to a service whose history is not linearizable.
     pub(super) fn check(&self) -> Result<(), String> {
         let mut services: BTreeMap<&str, Vec<&Done>> = BTreeMap::new();
         self.done.iter().for_each(|done| services.entry(done.service).or_default().push(done));
         for (service, calls) in services {
-            // Each has a number of its own, as a client goes on after a call whose end it does not know.
+            // Each call gets a separate process number, because a client continues after a call with an unknown outcome.
             let ends = calls.iter().enumerate().flat_map(|(number, done)| {
                 let (call, response) = (Action::Call(done.outcome), Action::Response(done.outcome));
-                [(done.begun, (number, call)), (done.ended, (number, response))]
+                [(done.started, (number, call)), (done.ended, (number, response))]
             });
             let actions: BTreeMap<usize, _> = ends.collect();
             if !WGLChecker::<OneService>::is_linearizable(History::from_actions(actions.into_values().collect())) {
-                let told: Vec<String> = calls.iter().map(ToString::to_string).collect();
-                return Err(format!("no order explains the answers about {service}:\n{}", told.join("\n")));
+                let lines: Vec<String> = calls.iter().map(ToString::to_string).collect();
+                return Err(format!("no order explains the answers about {service}:\n{}", lines.join("\n")));
             }
         }
         Ok(())
     }
 }
 
-/// Somebody at a manager's socket.
+/// A client connection to a manager's socket.
 #[derive(Clone)]
 pub(super) struct Socket {
     pub(super) running: Running,
@@ -172,7 +172,7 @@ impl Service<http::Request<Body>> for Socket {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let Self { running, caller } = self.clone();
         Box::pin(async move {
-            // Not cancel safe, nor meant to be: nobody has an answer of a manager without power.
+            // Deliberately not cancel safe: a manager that has lost power sends no response.
             tokio::select! {
                 biased;
                 () = running.power.cancelled() => Err(Status::cancelled("the manager has no power")),
@@ -182,28 +182,28 @@ impl Service<http::Request<Body>> for Socket {
     }
 }
 
-/// Somebody who asks one manager after the other.
+/// A client that calls one manager after another.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) number: usize,
     pub(super) managers: Vec<Caller>,
     pub(super) network: Network,
     pub(super) calls: Arc<Mutex<Calls>>,
-    pub(super) chance: Arc<SeededRng>,
+    pub(super) rng: Arc<SeededRng>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
-/// Why there is no answer.
+/// Why a call failed.
 enum Failure {
-    /// Nothing can have come of the call.
+    /// The call cannot have had any effect.
     Nothing,
-    /// Something may, even later.
+    /// The call may have taken effect, or may do so later.
     Anything,
-    /// Another has changed the service meanwhile.
+    /// Another client has changed the service meanwhile.
     Late,
     Missing,
     Exists,
-    /// There is no reason for it.
+    /// An unexpected error.
     Wrong(String),
 }
 
@@ -234,7 +234,7 @@ pub(super) fn spec(name: &str, value: u64) -> ServiceSpec {
     }
 }
 
-/// What the label of a service says.
+/// The value in a service's label.
 pub(super) fn value(labels: &BTreeMap<String, String>) -> u64 {
     labels.get(VALUE).and_then(|value| value.parse().ok()).unwrap_or_default()
 }
@@ -245,15 +245,15 @@ impl Client {
     }
 
     fn below(&self, limit: usize) -> usize {
-        usize::try_from(self.chance.number() % limit as u64).unwrap_or_default()
+        usize::try_from(self.rng.number() % limit as u64).unwrap_or_default()
     }
 
     async fn pause(&self, at_most_ms: usize) {
         self.clock.sleep(Duration::from_millis(self.below(at_most_ms) as u64)).await;
     }
 
-    /// Asks some manager, and hangs up before long sometimes.
-    async fn ask<T>(
+    /// Calls a random manager, and sometimes disconnects early.
+    async fn call_manager<T>(
         &self,
         call: impl AsyncFnOnce(ControlClient<Socket>) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
@@ -263,25 +263,25 @@ impl Client {
             self.pause(300).await;
             return Err(Failure::Nothing);
         };
-        let patience = if self.below(30) == 0 { self.below(100) } else { 20_000 };
+        let timeout_ms = if self.below(30) == 0 { self.below(100) } else { 20_000 };
         let client = ControlClient::new(Socket { running, caller: Caller { addr: None, ..caller } });
-        match self.clock.timeout(Duration::from_millis(patience as u64), call(client)).await {
-            Ok(answer) => Ok(answer?.into_inner()),
+        match self.clock.timeout(Duration::from_millis(timeout_ms as u64), call(client)).await {
+            Ok(response) => Ok(response?.into_inner()),
             Err(_) => Err(Failure::Anything),
         }
     }
 
-    /// Calls for as long as there are to be so many more.
+    /// Makes `calls` random calls.
     ///
     /// # Errors
-    /// An answer for which there is no reason.
+    /// An unexpected response.
     pub(super) async fn run(self, calls: usize) -> Result<(), String> {
         for _ in 0..calls {
-            // Often at once: for a moment two may take themselves for the leader.
+            // Mostly pause briefly, to hit the moments when two managers both believe that they are the leader.
             self.pause(if self.below(4) == 0 { 6000 } else { 400 }).await;
             let service = SERVICES[self.below(SERVICES.len())];
-            let begun = self.calls().moment();
-            let value = begun as u64;
+            let started = self.calls().moment();
+            let value = started as u64;
             let outcome = match self.below(8) {
                 0 | 1 => self.create(service, value).await?,
                 2..=4 => self.change(service, value).await?,
@@ -291,7 +291,7 @@ impl Client {
                     .await?
                     .map(|found| found.map_or(Outcome::Missing, |(_, _, value)| Outcome::Read(value))),
             };
-            self.note(service, begun, outcome);
+            self.note(service, started, outcome);
         }
         Ok(())
     }
@@ -299,10 +299,10 @@ impl Client {
     /// Reads every service.
     ///
     /// # Errors
-    /// If there is no answer, though nothing is wrong any more, or one for which there is no reason.
-    pub(super) async fn look(&self) -> Result<(), String> {
+    /// If a response is unexpected, or is missing although all faults are cleared.
+    pub(super) async fn read_all_services(&self) -> Result<(), String> {
         for service in SERVICES {
-            let begun = self.calls().moment();
+            let started = self.calls().moment();
             let mut attempts = 0..60;
             let found = loop {
                 if let Some(found) = self.read(service).await? {
@@ -310,24 +310,24 @@ impl Client {
                 }
                 attempts.next().ok_or("no manager answers, though nothing is wrong any more")?;
             };
-            self.note(service, begun, Some(found.map_or(Outcome::Missing, |(_, _, value)| Outcome::Read(value))));
+            self.note(service, started, Some(found.map_or(Outcome::Missing, |(_, _, value)| Outcome::Read(value))));
         }
         Ok(())
     }
 
-    fn note(&self, service: &'static str, begun: usize, outcome: Option<Outcome>) {
+    fn note(&self, service: &'static str, started: usize, outcome: Option<Outcome>) {
         let Some(outcome) = outcome else { return };
         tracing::info!(client = self.number, service, ?outcome, "answered");
         let mut calls = self.calls();
         let moment = calls.moment();
-        // What nobody knows of may come to something at any time, and to nothing: then it does so behind all others.
+        // A call with an unknown outcome may take effect at any time or never. Never is modelled as after all other calls.
         let ended = if outcome.is_known() { moment } else { NEVER + moment };
-        calls.done.push(Done { client: self.number, service, begun, ended, outcome });
+        calls.done.push(Done { client: self.number, service, started, ended, outcome });
     }
 
     async fn create(&self, service: &str, value: u64) -> Result<Option<Outcome>, String> {
         let request = CreateServiceRequest { spec: Some(spec(service, value)) };
-        match self.ask(async |mut client| client.create_service(request).await).await {
+        match self.call_manager(async |mut client| client.create_service(request).await).await {
             Ok(_) => Ok(Some(Outcome::Created(value))),
             Err(Failure::Exists) => Ok(Some(Outcome::Exists)),
             Err(failure) => failure.may_be(Outcome::MayCreate(value)),
@@ -336,14 +336,14 @@ impl Client {
 
     async fn remove(&self, service: &str) -> Result<Option<Outcome>, String> {
         let request = RemoveServiceRequest { r#ref: service.into() };
-        match self.ask(async |mut client| client.remove_service(request).await).await {
+        match self.call_manager(async |mut client| client.remove_service(request).await).await {
             Ok(_) => Ok(Some(Outcome::Removed)),
             Err(Failure::Missing) => Ok(Some(Outcome::Missing)),
             Err(failure) => failure.may_be(Outcome::MayRemove),
         }
     }
 
-    /// Reads it, and gives what was read another value.
+    /// Reads the service, and updates the version that was read to `value`.
     async fn change(&self, service: &str, value: u64) -> Result<Option<Outcome>, String> {
         loop {
             let (id, version, from) = match self.read(service).await? {
@@ -353,7 +353,7 @@ impl Client {
             };
             let spec = Some(spec(service, value));
             let request = UpdateServiceRequest { r#ref: id, version, spec, ..UpdateServiceRequest::default() };
-            match self.ask(async |mut client| client.update_service(request).await).await {
+            match self.call_manager(async |mut client| client.update_service(request).await).await {
                 Ok(_) => return Ok(Some(Outcome::Changed(from, value))),
                 Err(Failure::Late | Failure::Missing) => {}
                 Err(failure) => return failure.may_be(Outcome::MayChange(from, value)),
@@ -361,12 +361,12 @@ impl Client {
         }
     }
 
-    /// Id, version and value; `None` for no answer.
+    /// The service's ID, version and value; `None` if there was no response.
     async fn read(&self, service: &str) -> Result<Option<Option<(String, u64, u64)>>, String> {
         let request = GetServiceRequest { r#ref: service.into() };
-        match self.ask(async |mut client| client.get_service(request).await).await {
-            Ok(answer) => {
-                let found = answer.service.unwrap_or_default();
+        match self.call_manager(async |mut client| client.get_service(request).await).await {
+            Ok(response) => {
+                let found = response.service.unwrap_or_default();
                 let labels = found.spec.and_then(|spec| spec.annotations).unwrap_or_default().labels;
                 let version = found.meta.unwrap_or_default().version;
                 Ok(Some(Some((found.id, version, value(&labels)))))
@@ -378,7 +378,7 @@ impl Client {
 }
 
 impl Failure {
-    /// What a call may have come to that would have this outcome.
+    /// The possible outcome of a failed call that would have had `outcome`.
     fn may_be(self, outcome: Outcome) -> Result<Option<Outcome>, String> {
         match self {
             Self::Anything => Ok(Some(outcome)),

@@ -10,37 +10,37 @@ use skep_common::duration::nanoseconds;
 
 use crate::env::Clock;
 
-/// What every wall clock shows in the beginning, since the epoch.
+/// The initial time of every wall clock, since the epoch.
 pub(super) const BEGINNING: Duration = Duration::from_secs(1_700_000_000);
-/// So often somebody who waits for a time looks at the wall clock.
+/// How often `sleep_until` polls the wall clock.
 const LOOK: Duration = Duration::from_secs(20);
 
-/// One machine's. Clones are the same clock.
+/// One host's clock. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct VirtualClock {
-    begun: tokio::time::Instant,
+    started: tokio::time::Instant,
     /// Nanoseconds by which the wall clock is ahead of the time that has passed.
-    ahead: Arc<AtomicI64>,
+    offset_ns: Arc<AtomicI64>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the clock that is handed in")]
 impl VirtualClock {
-    /// Inside of a runtime whose time is paused.
+    /// Must be called inside a runtime whose time is paused.
     pub(crate) fn new() -> Self {
-        Self { begun: tokio::time::Instant::now(), ahead: Arc::default() }
+        Self { started: tokio::time::Instant::now(), offset_ns: Arc::default() }
     }
 
-    /// Somebody sets the wall clock.
+    /// Steps the wall clock.
     pub(crate) fn set_ahead(&self, by_ns: i64) {
-        self.ahead.store(by_ns, Ordering::Relaxed);
+        self.offset_ns.store(by_ns, Ordering::Relaxed);
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the clock that is handed in")]
 impl Clock for VirtualClock {
     fn now(&self) -> SystemTime {
-        let shown = nanoseconds(BEGINNING + self.begun.elapsed()) + self.ahead.load(Ordering::Relaxed);
-        UNIX_EPOCH + Duration::from_nanos(shown.unsigned_abs())
+        let wall_ns = nanoseconds(BEGINNING + self.started.elapsed()) + self.offset_ns.load(Ordering::Relaxed);
+        UNIX_EPOCH + Duration::from_nanos(wall_ns.unsigned_abs())
     }
 
     fn instant(&self) -> Instant {
@@ -54,11 +54,11 @@ impl Clock for VirtualClock {
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         let clock = self.clone();
         Box::pin(async move {
-            while let Ok(left) = time.duration_since(clock.now()).map(|left| left.min(LOOK)) {
-                if left.is_zero() {
+            while let Ok(remaining) = time.duration_since(clock.now()).map(|remaining| remaining.min(LOOK)) {
+                if remaining.is_zero() {
                     return;
                 }
-                tokio::time::sleep(left).await;
+                tokio::time::sleep(remaining).await;
             }
         })
     }

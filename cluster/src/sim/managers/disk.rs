@@ -14,27 +14,27 @@ use tokio_util::task::TaskTracker;
 use crate::env::{Chance, Clock, SeededRng};
 use crate::raft::{FileSystem, OpenFile};
 
-/// So many bytes are written wholly or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
-/// What is wrong with a disk.
+/// An injected disk fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Ill {
     #[default]
     Nothing,
-    /// Everything takes up to a second and a half.
+    /// Every operation takes up to 1.5 seconds.
     Slow,
-    /// No file gets longer.
+    /// Files cannot grow.
     Full,
     /// Some writes and syncs fail.
     Failing,
 }
 
-/// One machine's disk. Clones are the same.
+/// One host's disk. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     content: Arc<Mutex<Content>>,
-    chance: Arc<SeededRng>,
+    rng: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
 }
 
@@ -42,19 +42,19 @@ pub(crate) struct Disk {
 struct Content {
     files: BTreeMap<u64, Stored>,
     names: BTreeMap<PathBuf, u64>,
-    /// The names that a power cut leaves at least.
+    /// The directory entries that are guaranteed to survive a power cut.
     synced_names: BTreeMap<PathBuf, u64>,
-    /// Since then, in order: names with their files, and names that are gone.
+    /// The unsynced directory changes, in order: names with their files, and removed names.
     renamed: Vec<Vec<(PathBuf, Option<u64>)>>,
-    ill: Ill,
-    /// The power fails with the last of so many operations.
-    left: Option<u64>,
+    fault: Ill,
+    /// The number of operations until the power fails, during the last of them.
+    operations_left: Option<u64>,
 }
 
-/// A file as it is read, and as it is on the disk.
+/// A file's content as reads see it, and as it is on disk.
 #[derive(Debug, Default)]
 struct Stored {
-    seen: Vec<u8>,
+    cached: Vec<u8>,
     synced: Vec<u8>,
     unsynced: Vec<Change>,
 }
@@ -73,10 +73,10 @@ impl Change {
         }
     }
 
-    /// A part of it that reached the disk.
-    fn apply_some(&self, file: &mut Vec<u8>, is_kept: &mut dyn FnMut() -> bool) {
+    /// Applies the part of the change that reached the disk.
+    fn apply_some(&self, file: &mut Vec<u8>, survives: &mut dyn FnMut() -> bool) {
         let Self::Write(at, bytes) = self else {
-            if is_kept() {
+            if survives() {
                 self.apply(file);
             }
             return;
@@ -84,7 +84,7 @@ impl Change {
         let mut from = 0;
         while from < bytes.len() {
             let upto = bytes.len().min((at + from) / SECTOR * SECTOR + SECTOR - at);
-            if is_kept() {
+            if survives() {
                 write(file, at + from, &bytes[from..upto]);
             }
             from = upto;
@@ -101,7 +101,7 @@ fn write(file: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 
 impl Stored {
     fn change(&mut self, change: Change) {
-        change.apply(&mut self.seen);
+        change.apply(&mut self.cached);
         self.unsynced.push(change);
     }
 
@@ -111,21 +111,21 @@ impl Stored {
         }
     }
 
-    /// A sync fails: what was written gets to the disk in part, and is forgotten, as Linux does it. A file's length is not: that
-    /// is in the file system's journal.
-    fn fail(&mut self, is_kept: &mut dyn FnMut() -> bool) {
+    /// Simulates a failed sync: as in Linux, part of the written data reaches the disk and the rest is forgotten. The file's length is not
+    /// lost, because it is in the file system's journal.
+    fn fail(&mut self, survives: &mut dyn FnMut() -> bool) {
         for change in self.unsynced.drain(..) {
             match change {
                 Change::Length(_) => change.apply(&mut self.synced),
-                Change::Write(..) => change.apply_some(&mut self.synced, is_kept),
+                Change::Write(..) => change.apply_some(&mut self.synced, survives),
             }
         }
     }
 
-    /// Of what was not synced a part gets to the disk.
-    fn lose(&mut self, is_kept: &mut dyn FnMut() -> bool) {
+    /// Only part of the unsynced data reaches the disk.
+    fn lose(&mut self, survives: &mut dyn FnMut() -> bool) {
         for change in self.unsynced.drain(..) {
-            change.apply_some(&mut self.synced, is_kept);
+            change.apply_some(&mut self.synced, survives);
         }
     }
 }
@@ -154,20 +154,20 @@ impl Content {
         number
     }
 
-    fn lose_power(&mut self, chance: &SeededRng) {
-        let kept = chance.number() % 4;
-        let mut is_kept = || chance.number() % 3 < kept;
+    fn lose_power(&mut self, rng: &SeededRng) {
+        let surviving_thirds = rng.number() % 4;
+        let mut survives = || rng.number() % 3 < surviving_thirds;
         for file in self.files.values_mut() {
-            file.lose(&mut is_kept);
-            file.seen.clone_from(&file.synced);
+            file.lose(&mut survives);
+            file.cached.clone_from(&file.synced);
         }
-        let durable = self.renamed.len() as u64 * kept / 3;
+        let durable = self.renamed.len() as u64 * surviving_thirds / 3;
         self.renamed.truncate(usize::try_from(durable).unwrap_or(usize::MAX));
         self.sync_names();
         self.names.clone_from(&self.synced_names);
-        let named = &self.names;
-        self.files.retain(|number, _| named.values().any(|known| known == number));
-        self.left = None;
+        let entries = &self.names;
+        self.files.retain(|number, _| entries.values().any(|linked| linked == number));
+        self.operations_left = None;
     }
 }
 
@@ -181,17 +181,17 @@ fn name(names: &mut BTreeMap<PathBuf, u64>, changes: &[(PathBuf, Option<u64>)]) 
 }
 
 impl Disk {
-    /// An empty one.
-    pub(crate) fn new(chance: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
-        Self { content: Arc::default(), chance, clock }
+    /// An empty disk.
+    pub(crate) fn new(rng: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
+        Self { content: Arc::default(), rng, clock }
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_ill(&self, ill: Ill) {
-        self.content().ill = ill;
+    pub(crate) fn set_ill(&self, fault: Ill) {
+        self.content().fault = fault;
     }
 
     /// Deletes all files, as an agent does when its node stops being a manager.
@@ -200,32 +200,32 @@ impl Disk {
         (content.names, content.synced_names, content.renamed) = Default::default();
     }
 
-    /// Nothing is wrong with it any more, nor will be.
+    /// Clears all current and scheduled faults.
     pub(crate) fn heal(&self) {
         let mut content = self.content();
-        (content.ill, content.left) = (Ill::Nothing, None);
+        (content.fault, content.operations_left) = (Ill::Nothing, None);
     }
 
-    /// The power fails in the middle of what is done with the disk, so many operations later.
+    /// Schedules a power cut in the middle of a disk operation, `operations` from now.
     pub(crate) fn lose_power_in(&self, operations: u64) {
-        self.content().left = Some(operations);
+        self.content().operations_left = Some(operations);
     }
 
     /// The power fails now.
     pub(crate) fn lose_power(&self, power: &CancellationToken) {
         if !power.is_cancelled() {
             power.cancel();
-            self.content().lose_power(&self.chance);
+            self.content().lose_power(&self.rng);
         }
     }
 
-    /// As a manager has it until the power is gone.
+    /// Mounts the disk for a manager, until the power fails.
     pub(crate) fn mounted(&self, power: CancellationToken, tasks: TaskTracker) -> Mounted {
         Mounted { disk: self.clone(), power, tasks }
     }
 }
 
-/// A disk for as long as its machine has power.
+/// A disk that is usable while its host has power.
 #[derive(Debug, Clone)]
 pub(crate) struct Mounted {
     disk: Disk,
@@ -241,22 +241,22 @@ impl Mounted {
         work(&mut self.disk.content())
     }
 
-    /// Something that reaches the disk, unless that fails, or the power does.
+    /// Runs an operation that modifies the disk, unless the disk or the power fails.
     fn change<T>(&self, work: impl FnOnce(&mut Content) -> io::Result<T>) -> io::Result<T> {
         self.with(|content| {
-            if let Some(left) = &mut content.left {
-                *left = left.saturating_sub(1);
-                if *left == 0 {
-                    // Before or after the disk has done it. Nobody hears of it any more.
-                    if self.disk.chance.number().is_multiple_of(2) {
+            if let Some(remaining) = &mut content.operations_left {
+                *remaining = remaining.saturating_sub(1);
+                if *remaining == 0 {
+                    // The power fails before or after the operation. The caller never gets its result.
+                    if self.disk.rng.number().is_multiple_of(2) {
                         let _ = work(content);
                     }
                     self.power.cancel();
-                    content.lose_power(&self.disk.chance);
+                    content.lose_power(&self.disk.rng);
                     return Err(io::Error::other("the power fails"));
                 }
             }
-            if content.ill == Ill::Failing && self.disk.chance.number().is_multiple_of(4) {
+            if content.fault == Ill::Failing && self.disk.rng.number().is_multiple_of(4) {
                 return Err(io::Error::other("input/output error"));
             }
             work(content)
@@ -266,8 +266,8 @@ impl Mounted {
 
 impl FileSystem for Mounted {
     fn begin(&self, work: Box<dyn FnOnce() + Send>) {
-        let slow = self.disk.content().ill == Ill::Slow;
-        let delay = Duration::from_micros(self.disk.chance.number() % if slow { 1_500_000 } else { 2_000 });
+        let slow = self.disk.content().fault == Ill::Slow;
+        let delay = Duration::from_micros(self.disk.rng.number() % if slow { 1_500_000 } else { 2_000 });
         let (passed, power) = (self.disk.clock.sleep(delay), self.power.clone());
         self.tasks.spawn(async move {
             passed.await;
@@ -297,13 +297,13 @@ impl FileSystem for Mounted {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.with(|content| {
             let number = content.file(path)?;
-            Ok(content.files.get(&number).map(|file| file.seen.clone()).unwrap_or_default())
+            Ok(content.files.get(&number).map(|file| file.cached.clone()).unwrap_or_default())
         })
     }
 
     fn replace(&self, path: &Path, content: &[u8]) -> Result<(), FileError> {
         let replaced = self.change(|disk| {
-            if disk.ill == Ill::Full {
+            if disk.fault == Ill::Full {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let number = disk.make(content);
@@ -315,9 +315,9 @@ impl FileSystem for Mounted {
         replaced.map_err(FileError::context("write", path))
     }
 
-    fn open(&self, path: &Path, anew: bool) -> io::Result<Box<dyn OpenFile>> {
+    fn open(&self, path: &Path, recreate: bool) -> io::Result<Box<dyn OpenFile>> {
         let number = self.with(|content| {
-            if !anew {
+            if !recreate {
                 return content.file(path);
             }
             let number = content.make(b"");
@@ -366,7 +366,7 @@ impl Open {
 
 impl OpenFile for Open {
     fn length(&self) -> io::Result<u64> {
-        self.mounted.with(|content| Ok(self.of(content).seen.len() as u64))
+        self.mounted.with(|content| Ok(self.of(content).cached.len() as u64))
     }
 
     fn set_length(&self, length: u64) -> io::Result<()> {
@@ -380,14 +380,14 @@ impl OpenFile for Open {
     fn write_some(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let at = usize::try_from(at).map_err(io::Error::other)?;
         self.mounted.change(|content| {
-            let is_full = content.ill == Ill::Full;
+            let is_full = content.fault == Ill::Full;
             let file = self.of(content);
-            let room = if is_full { file.seen.len().saturating_sub(at).min(bytes.len()) } else { bytes.len() };
-            if room == 0 && !bytes.is_empty() {
+            let writable = if is_full { file.cached.len().saturating_sub(at).min(bytes.len()) } else { bytes.len() };
+            if writable == 0 && !bytes.is_empty() {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            file.change(Change::Write(at, bytes[..room].to_vec()));
-            Ok(room)
+            file.change(Change::Write(at, bytes[..writable].to_vec()));
+            Ok(writable)
         })
     }
 
@@ -400,11 +400,11 @@ impl OpenFile for Open {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let is_failing = self.mounted.disk.content().ill == Ill::Failing;
+        let is_failing = self.mounted.disk.content().fault == Ill::Failing;
         self.mounted.change(|content| {
-            let chance = &self.mounted.disk.chance;
-            if is_failing && chance.number().is_multiple_of(2) {
-                self.of(content).fail(&mut || chance.number().is_multiple_of(2));
+            let rng = &self.mounted.disk.rng;
+            if is_failing && rng.number().is_multiple_of(2) {
+                self.of(content).fail(&mut || rng.number().is_multiple_of(2));
                 return Err(io::Error::other("input/output error"));
             }
             self.of(content).sync();

@@ -13,7 +13,7 @@ use crate::api::{ListNodesRequest, Node, SessionRequest};
 use crate::store::Store;
 
 impl Swarm {
-    /// One that the first of its managers leads.
+    /// A swarm whose first manager is the leader.
     pub(super) async fn at_rest() -> Self {
         let swarm = Self::found_with(1, 0).await.unwrap();
         swarm.pass(10).await;
@@ -26,7 +26,7 @@ impl Swarm {
     }
 
     pub(super) fn manager(&self, number: usize) -> Running {
-        self.network.running(&self.machines[number].addr()).unwrap()
+        self.network.running(&self.hosts[number].addr()).unwrap()
     }
 
     fn term(&self, number: usize) -> u64 {
@@ -34,62 +34,62 @@ impl Swarm {
     }
 
     fn close(&self, from: usize, to: usize) {
-        self.network.close(&self.machines[from].addr(), &self.machines[to].addr());
+        self.network.close(&self.hosts[from].addr(), &self.hosts[to].addr());
     }
 
-    fn close_port(&self, of: usize) {
-        (0..self.machines.len()).filter(|from| *from != of).for_each(|from| self.close(from, of));
+    fn close_port(&self, target: usize) {
+        (0..self.hosts.len()).filter(|from| *from != target).for_each(|from| self.close(from, target));
     }
 
     async fn nodes(&self, at: usize) -> Result<Vec<Node>, String> {
-        let socket = Socket { running: self.manager(at), caller: self.machines[at].caller.clone() };
-        let answer = ControlClient::new(socket).list_nodes(ListNodesRequest {}).await;
-        answer.map(|answer| answer.into_inner().nodes).map_err(|status| status.message().to_owned())
+        let socket = Socket { running: self.manager(at), caller: self.hosts[at].caller.clone() };
+        let response = ControlClient::new(socket).list_nodes(ListNodesRequest {}).await;
+        response.map(|response| response.into_inner().nodes).map_err(|status| status.message().to_owned())
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_alone_cannot_call_the_leader_says_so_in_time_and_deposes_nobody() {
+async fn follower_blocked_from_leader_reports_error_without_forcing_election() {
     let swarm = Swarm::at_rest().await;
     let term = swarm.term(0);
     swarm.close(1, 0);
-    // So that it has no connection.
-    swarm.machines[1].lose_power();
+    // Restart the follower, so that it has no open connection.
+    swarm.hosts[1].lose_power();
     swarm.pass(20).await;
-    let asked = join_all((0..8).map(|_| swarm.nodes(1)));
-    let answers = swarm.clock.timeout(Duration::from_secs(15), asked).await.unwrap();
-    let words: Vec<String> = answers.into_iter().map(Result::unwrap_err).collect();
-    assert!(words.iter().any(|words| words.contains("cannot connect to it at 10.0.0.1:2377. Open")), "{words:?}");
+    let requests = join_all((0..8).map(|_| swarm.nodes(1)));
+    let responses = swarm.clock.timeout(Duration::from_secs(15), requests).await.unwrap();
+    let errors: Vec<String> = responses.into_iter().map(Result::unwrap_err).collect();
+    assert!(errors.iter().any(|errors| errors.contains("cannot connect to it at 10.0.0.1:2377. Open")), "{errors:?}");
     assert_eq!(swarm.term(0), term);
-    let socket = Socket { running: swarm.manager(1), caller: swarm.machines[1].caller.clone() };
+    let socket = Socket { running: swarm.manager(1), caller: swarm.hosts[1].caller.clone() };
     let refused = DispatcherClient::new(socket).session(SessionRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("cannot connect to the leader at 10.0.0.1:2377"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_cannot_be_called_is_named_and_knows_why_it_finds_no_new_leader() {
+async fn firewalled_follower_is_reported_and_explains_missing_leader() {
     let swarm = Swarm::at_rest().await;
     swarm.close_port(1);
     swarm.pass(10).await;
     let nodes = swarm.nodes(1).await.unwrap();
     assert_eq!(nodes[1].manager_status.as_ref().unwrap().trouble, "it runs: is 10.0.0.2:2377 closed by a firewall?");
-    // It lacks an entry, and is not elected.
+    // The follower misses this entry, so it cannot be elected.
     swarm.manager(0).manager.raft().propose(Vec::new()).await.unwrap();
-    swarm.machines[0].lose_power();
+    swarm.hosts[0].lose_power();
     swarm.pass(20).await;
-    let words = swarm.nodes(1).await.unwrap_err();
-    assert!(words.contains("it cannot connect to the manager at 10.0.0.2:2377. Open"), "{words}");
+    let message = swarm.nodes(1).await.unwrap_err();
+    assert!(message.contains("it cannot connect to the manager at 10.0.0.2:2377. Open"), "{message}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_cannot_be_called_gives_way_once() {
+async fn firewalled_leader_steps_down_once() {
     let swarm = Swarm::at_rest().await;
     swarm.close_port(0);
     swarm.wait("another leads", |all| all[1..].iter().any(|one| one.manager.raft().is_leader())).await.unwrap();
     swarm.pass(15).await;
     let next = swarm.running().into_iter().find(|one| one.manager.raft().is_leader()).unwrap();
-    let former = swarm.manager(0).manager.raft().id();
-    assert!(next.manager.raft().has_sent_pre_vote(former, Duration::from_secs(3)), "it is not taken for dead");
+    let old_leader = swarm.manager(0).manager.raft().id();
+    assert!(next.manager.raft().has_sent_pre_vote(old_leader, Duration::from_secs(3)), "it is not taken for dead");
     let term = swarm.term(1);
     swarm.nodes(1).await.unwrap();
     swarm.pass(40).await;

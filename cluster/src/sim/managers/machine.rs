@@ -21,16 +21,16 @@ use crate::raft::RaftError;
 use crate::store::{Store, View};
 use crate::transport::{Caller, Peers};
 
-/// What all machines know.
+/// The state shared by all hosts.
 #[derive(Debug, Clone)]
 pub(super) struct Shared {
-    /// Nothing is to go wrong.
+    /// Whether fault injection is off.
     pub(super) calm: watch::Sender<bool>,
     /// Nodes are promoted and demoted in this run.
     pub(super) roles_change: watch::Sender<bool>,
     /// The service that each call has written to.
     written: Arc<Mutex<BTreeMap<u64, String>>>,
-    /// The first thing that must not be.
+    /// The first invariant violation.
     wrong: Arc<Mutex<Option<String>>>,
 }
 
@@ -46,7 +46,7 @@ impl Default for Shared {
 }
 
 impl Shared {
-    /// No call makes two services.
+    /// Checks that no call creates two services.
     fn note(&self, view: &View) {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         for service in view.services().values() {
@@ -63,20 +63,20 @@ impl Shared {
     }
 
     /// # Errors
-    /// The first thing that must not be.
+    /// The first invariant violation.
     pub(super) fn check(&self) -> Result<(), String> {
         self.wrong.lock().unwrap_or_else(PoisonError::into_inner).clone().map_or(Ok(()), Err)
     }
 }
 
-/// One manager's machine. Clones are the same.
+/// One manager's host. Clones share state.
 #[derive(Clone)]
 pub(super) struct Machine {
     pub(super) caller: Caller,
     pub(super) dir: PathBuf,
     pub(super) disk: Disk,
     pub(super) clock: VirtualClock,
-    pub(super) chance: Arc<SeededRng>,
+    pub(super) rng: Arc<SeededRng>,
     pub(super) network: Network,
     pub(super) shared: Shared,
 }
@@ -92,7 +92,7 @@ impl Machine {
         }
     }
 
-    /// Starts the manager whenever it does not run, unless it refuses its own files.
+    /// Restarts the manager whenever it stops, unless it rejects its stored files.
     pub(super) async fn keep(self) {
         loop {
             match self.start().await {
@@ -111,7 +111,7 @@ impl Machine {
                     }
                     tracing::info!(manager = %self.caller.node_id, "has ended");
                 }
-                // What the disk says is no news. Everything else a power cut cannot have done.
+                // Disk errors are expected. A power cut cannot cause any other error.
                 Err(NodeError::Raft(error @ (RaftError::File { .. } | RaftError::Core(_)))) => {
                     tracing::info!(%error, "does not start");
                 }
@@ -121,7 +121,7 @@ impl Machine {
                 }
             }
             let mut calm = self.shared.calm.subscribe();
-            let pause = self.clock.sleep(Duration::from_millis(self.chance.number() % 8000));
+            let pause = self.clock.sleep(Duration::from_millis(self.rng.number() % 8000));
             // Cancel safe: both arms only wait.
             tokio::select! {
                 biased;
@@ -132,7 +132,7 @@ impl Machine {
         }
     }
 
-    /// This node as the leader has it, after a pause and as soon as a leader is reachable: what an agent's session tells it.
+    /// This node's record on the leader, after a pause and as soon as a leader is reachable, as an agent's session would deliver it.
     async fn record(&self) -> Arc<Node> {
         loop {
             self.clock.sleep(Duration::from_millis(500)).await;
@@ -161,21 +161,21 @@ impl Machine {
 
     async fn start(&self) -> Result<Running, NodeError> {
         let (power, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (network, caller, own) = (self.network.clone(), self.caller.clone(), power.clone());
-        let machine = node::SimManagerHost {
+        let (network, caller, host_power) = (self.network.clone(), self.caller.clone(), power.clone());
+        let host = node::SimManagerHost {
             dir: self.dir.clone(),
             disk: Arc::new(self.disk.mounted(power.clone(), tasks.clone())),
-            peers: Arc::new(Peers::with_connector(move |to| network.channel(&caller, &own, to))),
+            peers: Arc::new(Peers::with_connector(move |to| network.channel(&caller, &host_power, to))),
             executor: Arc::new(crate::sim::Machine::new(self.caller.node_id.as_str())),
-            surroundings: AgentEnv::simulated(Arc::new(self.clock.clone()), self.chance.clone()),
+            env: AgentEnv::simulated(Arc::new(self.clock.clone()), self.rng.clone()),
             snapshot_interval: SNAPSHOT_INTERVAL,
         };
-        let running = Running { manager: SimManager::start(machine).await?, power, tasks };
+        let running = Running { manager: SimManager::start(host).await?, power, tasks };
         self.network.listen(&self.addr(), running.clone());
         Ok(running)
     }
 
-    /// Returns when it has no power, or raft has stopped and the manager with it.
+    /// Returns when the host loses power, or when Raft has stopped and the manager with it.
     async fn watch(&self, running: &Running) {
         let raft = running.manager.raft();
         let (mut views, mut leadership) = (raft.watch(), raft.leadership());
@@ -193,7 +193,7 @@ impl Machine {
             running.manager.stop().await;
             running.power.cancel();
         } else {
-            // Nothing that it still does gets anywhere.
+            // Without power, the manager's remaining work has no effect.
             let manager = running.manager.clone();
             running.tasks.spawn(async move { manager.stop().await });
         }

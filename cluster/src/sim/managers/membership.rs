@@ -21,7 +21,7 @@ impl Swarm {
         let is_worker = |machine: &&Machine| {
             view.nodes().get(&machine.caller.node_id).is_some_and(|node| node.spec.desired_role == NodeRole::Worker)
         };
-        let (workers, managers): (Vec<&Machine>, Vec<&Machine>) = self.machines.iter().partition(is_worker);
+        let (workers, managers): (Vec<&Machine>, Vec<&Machine>) = self.hosts.iter().partition(is_worker);
         let demotes = managers.len() > MANAGERS_MIN && (workers.is_empty() || self.below(2) == 0);
         let (candidates, role) = if demotes { (managers, NodeRole::Worker) } else { (workers, NodeRole::Manager) };
         let machine = candidates[self.below(candidates.len())];
@@ -60,14 +60,13 @@ impl Swarm {
     /// Demotes the last node, so that there is one to promote.
     pub(super) async fn begin_with_a_worker(&self) -> Result<(), String> {
         self.shared.roles_change.send_replace(true);
-        let last = self.machines.last().ok_or("there are no nodes")?;
+        let last = self.hosts.last().ok_or("there are no nodes")?;
         self.insist_on_role(last, NodeRole::Worker).await?;
-        self.wait("one node is a worker", |all| all.len() < self.machines.len() && has_all_managers(all)).await
+        self.wait("one node is a worker", |all| all.len() < self.hosts.len() && has_all_managers(all)).await
     }
 
     fn leader(&self) -> Option<(&Machine, Running)> {
-        let running =
-            self.machines.iter().filter_map(|machine| Some((machine, self.network.running(&machine.addr())?)));
+        let running = self.hosts.iter().filter_map(|machine| Some((machine, self.network.running(&machine.addr())?)));
         running.into_iter().find(|(_, running)| running.manager.raft().is_leader())
     }
 }
@@ -89,15 +88,15 @@ mod tests {
     async fn a_manager_that_missed_a_promotion_follows_the_promoted_leader() {
         let swarm = Swarm::found_with(1, 1).await.unwrap();
         swarm.begin_with_a_worker().await.unwrap();
-        let [a, b, c, d] = &swarm.machines[..] else { panic!("this seed has not four nodes") };
+        let [a, b, c, d] = &swarm.hosts[..] else { panic!("this seed has not four nodes") };
         let isolate = |machine: &Machine| {
-            for other in swarm.machines.iter().filter(|other| other.addr() != machine.addr()) {
+            for other in swarm.hosts.iter().filter(|other| other.addr() != machine.addr()) {
                 swarm.network.cut(&machine.addr(), &other.addr());
                 swarm.network.cut(&other.addr(), &machine.addr());
             }
         };
         let runs = |machine: &Machine| swarm.network.running(&machine.addr());
-        let leads = |machine: &Machine| runs(machine).is_some_and(|running| running.manager.raft().is_leader());
+        let is_leader = |machine: &Machine| runs(machine).is_some_and(|running| running.manager.raft().is_leader());
         let pass = async |seconds| swarm.clock.sleep(Duration::from_secs(seconds)).await;
 
         isolate(c);
@@ -105,19 +104,19 @@ mod tests {
         let votes = |running: Running| super::super::voters(&[running]) == 4;
         swarm.wait("d votes", |_| runs(d).is_some_and(votes)).await.unwrap();
         swarm.insist_on_role(a, NodeRole::Worker).await.unwrap();
-        swarm.wait("a is a worker", |_| runs(a).is_none() && (leads(b) || leads(d))).await.unwrap();
+        swarm.wait("a is a worker", |_| runs(a).is_none() && (is_leader(b) || is_leader(d))).await.unwrap();
         for _ in 0..30 {
-            if leads(b) {
+            if is_leader(b) {
                 runs(b).unwrap().manager.raft().transfer_leadership().await.ok();
             }
             pass(2).await;
         }
-        assert!(leads(d));
+        assert!(is_leader(d));
 
         swarm.network.heal();
         swarm.wait("c has caught up", |all| has_all_managers(all) && super::super::is_settled(all)).await.unwrap();
         isolate(b);
         pass(30).await;
-        assert!(leads(c) || leads(d), "two managers of three are a quorum");
+        assert!(is_leader(c) || is_leader(d), "two managers of three are a quorum");
     }
 }

@@ -34,25 +34,25 @@ use network::{Network, Running};
 
 const CLIENTS: usize = 5;
 const CALLS: usize = 24;
-/// Entries between two snapshots: few, so that managers that were away need one.
+/// Entries between two snapshots: few, so that managers that were down need a snapshot.
 const SNAPSHOT_INTERVAL: u64 = 20;
-/// So long at most it takes until everything is well when nothing is wrong any more.
+/// The maximum time to converge after all faults are cleared.
 const HEALING: Duration = Duration::from_secs(180);
 
-/// What happened to a swarm.
+/// Statistics of one simulation run.
 #[derive(Debug, Clone, Copy)]
 pub struct Life {
-    /// Managers.
+    /// The number of managers.
     pub managers: usize,
-    /// Seconds of its own time.
+    /// Simulated seconds.
     pub seconds: u64,
-    /// Faults.
+    /// The number of injected faults.
     pub faults: usize,
-    /// Calls that may have changed or have seen something.
+    /// Calls that observed the state or may have changed it.
     pub calls: usize,
-    /// Of how many of them nobody knows what they came to.
+    /// Calls with an unknown outcome.
     pub unknown: usize,
-    /// Entries in the log of raft.
+    /// Entries in the Raft log.
     pub entries: u64,
 }
 
@@ -67,10 +67,10 @@ impl std::fmt::Display for Life {
     }
 }
 
-/// Lets a swarm live through what `seed` has for it.
+/// Runs the simulation for `seed`.
 ///
 /// # Errors
-/// What does not fit together.
+/// The inconsistency that was found.
 pub fn live(seed: u64) -> Result<Life, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.map_err(|error| error.to_string())?;
@@ -88,29 +88,29 @@ pub fn live(seed: u64) -> Result<Life, String> {
 }
 
 struct Swarm {
-    machines: Vec<Machine>,
+    hosts: Vec<Machine>,
     network: Network,
     shared: Shared,
-    chance: Arc<SeededRng>,
+    rng: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
     keepers: JoinSet<()>,
-    /// Their files that are not raft's.
+    /// The managers' non-Raft files.
     _files: tempfile::TempDir,
 }
 
 impl Swarm {
     /// Starts three or five managers and `spares` more, and waits until all of them vote.
     async fn found_with(seed: u64, spares: u8) -> Result<Self, String> {
-        let chance = Arc::new(SeededRng::new(seed));
-        let another = || Arc::new(SeededRng::new(chance.number()));
+        let rng = Arc::new(SeededRng::new(seed));
+        let fork_rng = || Arc::new(SeededRng::new(rng.number()));
         let clock: Arc<dyn Clock> = Arc::new(VirtualClock::new());
-        // In memory, if there is such a place: they are written durably.
+        // Prefer a tmpfs, because these files are fsynced.
         let files = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         let files = files.map_err(|error| error.to_string())?;
-        let network = Network::new(another(), clock.clone());
+        let network = Network::new(fork_rng(), clock.clone());
         let shared = Shared::default();
-        let count = if chance.number().is_multiple_of(4) { 5 + spares } else { 3 + spares };
-        let machines: Vec<Machine> = (1..=count)
+        let count = if rng.number().is_multiple_of(4) { 5 + spares } else { 3 + spares };
+        let hosts: Vec<Machine> = (1..=count)
             .map(|number| {
                 let caller = Caller {
                     node_id: NodeId::from(format!("manager{number}").as_str()),
@@ -119,31 +119,23 @@ impl Swarm {
                     addr: Some(([10, 0, 0, number], crate::DEFAULT_PORT).into()),
                 };
                 let clock = VirtualClock::new();
-                let disk = Disk::new(another(), Arc::new(clock.clone()));
+                let disk = Disk::new(fork_rng(), Arc::new(clock.clone()));
                 let dir = files.path().join(caller.node_id.as_str());
-                Machine {
-                    caller,
-                    dir,
-                    disk,
-                    clock,
-                    chance: another(),
-                    network: network.clone(),
-                    shared: shared.clone(),
-                }
+                Machine { caller, dir, disk, clock, rng: fork_rng(), network: network.clone(), shared: shared.clone() }
             })
             .collect();
-        let dirs: Vec<_> = machines.iter().map(|machine| (machine.dir.clone(), machine.caller.clone())).collect();
+        let dirs: Vec<_> = hosts.iter().map(|host| (host.dir.clone(), host.caller.clone())).collect();
         let spec = ClusterSpec { snapshot_interval: SNAPSHOT_INTERVAL, ..ClusterSpec::default() };
-        bootstrap_managers(&dirs, spec, &AgentEnv::simulated(clock.clone(), another()))
+        bootstrap_managers(&dirs, spec, &AgentEnv::simulated(clock.clone(), fork_rng()))
             .map_err(|error| error.to_string())?;
         let keepers = JoinSet::new();
-        let mut swarm = Self { machines, network, shared, chance, clock, keepers, _files: files };
-        for machine in &swarm.machines {
-            swarm.keepers.spawn(machine.clone().keep());
-            // The others would ask each other for a leader.
+        let mut swarm = Self { hosts, network, shared, rng, clock, keepers, _files: files };
+        for host in &swarm.hosts {
+            swarm.keepers.spawn(host.clone().keep());
+            // Wait for a leader, or the other managers would query each other for one.
             swarm.wait("one manager leads", |all| all.iter().any(|one| one.manager.raft().is_leader())).await?;
         }
-        swarm.wait("all managers vote", |running| voters(running) == swarm.machines.len()).await?;
+        swarm.wait("all managers vote", |running| voters(running) == swarm.hosts.len()).await?;
         Ok(swarm)
     }
 
@@ -152,10 +144,10 @@ impl Swarm {
         let calls = Arc::new(Mutex::new(Calls::default()));
         let client = |number| Client {
             number,
-            managers: self.machines.iter().map(|machine| machine.caller.clone()).collect(),
+            managers: self.hosts.iter().map(|host| host.caller.clone()).collect(),
             network: self.network.clone(),
             calls: calls.clone(),
-            chance: Arc::new(SeededRng::new(self.chance.number())),
+            rng: Arc::new(SeededRng::new(self.rng.number())),
             clock: self.clock.clone(),
         };
         let mut clients = JoinSet::new();
@@ -167,7 +159,7 @@ impl Swarm {
             tokio::select! {
                 biased;
                 Some(ended) = clients.join_next() => ended.map_err(|error| error.to_string())??,
-                () = self.clock.sleep(Duration::from_millis(300 + self.chance.number() % 4000)) => {
+                () = self.clock.sleep(Duration::from_millis(300 + self.rng.number() % 4000)) => {
                     self.shared.check()?;
                     self.fault();
                     faults += 1;
@@ -178,17 +170,17 @@ impl Swarm {
             }
         }
         self.heal();
-        judge.look().await?;
+        judge.read_all_services().await?;
         self.wait("all managers have the same state, and every service its task", |all| {
             membership::has_all_managers(all) && is_settled(all)
         })
         .await?;
-        judge.look().await?;
+        judge.read_all_services().await?;
         let entries = self.running().first().map_or(0, |running| running.manager.raft().view().version());
         let calls = calls.lock().unwrap_or_else(PoisonError::into_inner);
         calls.check()?;
         Ok(Life {
-            managers: self.machines.len(),
+            managers: self.hosts.len(),
             seconds: self.clock.now().duration_since(std::time::UNIX_EPOCH).map_or(0, |now| now.as_secs())
                 - clock::BEGINNING.as_secs(),
             faults,
@@ -199,48 +191,48 @@ impl Swarm {
     }
 
     fn running(&self) -> Vec<Running> {
-        self.machines.iter().filter_map(|machine| self.network.running(&machine.addr())).collect()
+        self.hosts.iter().filter_map(|host| self.network.running(&host.addr())).collect()
     }
 
-    /// Waits until it is so of all that run.
-    async fn wait(&self, what: &str, is_so: impl Fn(&[Running]) -> bool) -> Result<(), String> {
-        let begun = self.clock.instant();
-        while !is_so(&self.running()) {
+    /// Waits until `condition` holds for the running managers.
+    async fn wait(&self, description: &str, condition: impl Fn(&[Running]) -> bool) -> Result<(), String> {
+        let started = self.clock.instant();
+        while !condition(&self.running()) {
             self.shared.check()?;
-            if self.clock.instant() - begun > HEALING {
-                let told: Vec<String> = self.running().iter().map(told).collect();
-                return Err(format!("it does not come to this: {what}\n{}", told.join("\n")));
+            if self.clock.instant() - started > HEALING {
+                let summaries: Vec<String> = self.running().iter().map(describe_state).collect();
+                return Err(format!("it does not come to this: {description}\n{}", summaries.join("\n")));
             }
             self.clock.sleep(Duration::from_millis(200)).await;
         }
         Ok(())
     }
 
-    /// Some manager's machine; the leader's more often than others.
+    /// A random manager's host, biased towards the leader's.
     fn victim(&self) -> &Machine {
-        let leads = |machine: &&Machine| {
-            self.network.running(&machine.addr()).is_some_and(|running| running.manager.raft().is_leader())
+        let is_leader = |host: &&Machine| {
+            self.network.running(&host.addr()).is_some_and(|running| running.manager.raft().is_leader())
         };
-        let some = &self.machines[self.below(self.machines.len())];
-        if self.below(2) == 0 { self.machines.iter().find(leads).unwrap_or(some) } else { some }
+        let some = &self.hosts[self.below(self.hosts.len())];
+        if self.below(2) == 0 { self.hosts.iter().find(is_leader).unwrap_or(some) } else { some }
     }
 
     fn below(&self, limit: usize) -> usize {
-        usize::try_from(self.chance.number() % limit as u64).unwrap_or_default()
+        usize::try_from(self.rng.number() % limit as u64).unwrap_or_default()
     }
 
-    /// Something goes wrong, or is put right.
+    /// Injects or clears a random fault.
     fn fault(&self) {
         let victim = self.victim();
         let addr = victim.addr();
-        let others = self.machines.iter().map(Machine::addr).filter(|other| *other != addr);
+        let others = self.hosts.iter().map(Machine::addr).filter(|other| *other != addr);
         let fault = match self.below(14) {
             0 | 1 => {
                 victim.lose_power();
                 "loses power"
             }
             2 | 3 => {
-                victim.disk.lose_power_in(1 + self.chance.number() % 30);
+                victim.disk.lose_power_in(1 + self.rng.number() % 30);
                 "loses power while it writes"
             }
             4 => {
@@ -267,12 +259,12 @@ impl Swarm {
                 "is in touch, as all are"
             }
             10 => {
-                let ill = [Ill::Slow, Ill::Full, Ill::Failing][self.below(3)];
-                victim.disk.set_ill(ill);
-                ["has a slow disk", "has a full disk", "has a failing disk"][ill as usize - 1]
+                let disk_fault = [Ill::Slow, Ill::Full, Ill::Failing][self.below(3)];
+                victim.disk.set_ill(disk_fault);
+                ["has a slow disk", "has a full disk", "has a failing disk"][disk_fault as usize - 1]
             }
             11 | 12 => {
-                self.machines.iter().for_each(|machine| machine.disk.set_ill(Ill::Nothing));
+                self.hosts.iter().for_each(|host| host.disk.set_ill(Ill::Nothing));
                 "has a good disk, as all have"
             }
             _ => {
@@ -284,11 +276,11 @@ impl Swarm {
         tracing::info!(manager = %victim.caller.node_id, "{fault}");
     }
 
-    /// Nothing is wrong any more.
+    /// Clears all faults.
     fn heal(&self) {
         tracing::info!("nothing is wrong any more");
         self.network.heal();
-        self.machines.iter().for_each(|machine| machine.disk.heal());
+        self.hosts.iter().for_each(|host| host.disk.heal());
         self.shared.calm.send_replace(true);
     }
 }
@@ -298,8 +290,8 @@ fn voters(running: &[Running]) -> usize {
     running.iter().map(votes).min().unwrap_or_default()
 }
 
-/// For who wonders why it does not settle.
-fn told(running: &Running) -> String {
+/// Describes a manager's state, for debugging a swarm that does not converge.
+fn describe_state(running: &Running) -> String {
     let (raft, view) = (running.manager.raft(), running.manager.raft().view());
     let leadership = raft.leadership().borrow().clone();
     format!(
@@ -310,7 +302,7 @@ fn told(running: &Running) -> String {
     )
 }
 
-/// Whether they have one state, in which every service has as many tasks as it is to have.
+/// Whether all managers have the same state, in which every service has its desired number of tasks.
 fn is_settled(running: &[Running]) -> bool {
     let views: Vec<Arc<View>> = running.iter().map(|running| running.manager.raft().view()).collect();
     let Some((first, others)) = views.split_first() else { return false };
@@ -319,10 +311,10 @@ fn is_settled(running: &[Running]) -> bool {
     }
     let state = first.to_snapshot().encode_to_vec();
     let has_its_tasks = |service: &Arc<crate::model::Service>| {
-        let wanted = first.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).count() as u64;
+        let active = first.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).count() as u64;
         match &service.spec.mode {
-            Mode::Replicated(replicas) if !service.pending_delete => wanted == *replicas,
-            _ => wanted == 0,
+            Mode::Replicated(replicas) if !service.pending_delete => active == *replicas,
+            _ => active == 0,
         }
     };
     others.iter().all(|view| view.to_snapshot().encode_to_vec() == state)

@@ -27,23 +27,23 @@ use crate::transport::{Caller, WireError};
 
 const PIPE_BYTES: usize = 1 << 20;
 
-/// Between all managers. Clones are the same.
+/// The network between all managers. Clones share state.
 #[derive(Clone)]
 pub(super) struct Network {
-    ways: Arc<Mutex<Ways>>,
-    chance: Arc<SeededRng>,
+    links: Arc<Mutex<NetworkState>>,
+    rng: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
 }
 
 #[derive(Default)]
-struct Ways {
-    /// Who listens at an address.
+struct NetworkState {
+    /// The manager listening at each address.
     running: BTreeMap<String, Running>,
-    /// From one address to another nothing gets through.
+    /// The (from, to) address pairs between which all traffic is dropped.
     cut: BTreeSet<(String, String)>,
-    /// The one cannot call the other, but answers its calls.
+    /// The (from, to) pairs where the first cannot call the second, but can respond to its calls.
     closed: BTreeSet<(String, String)>,
-    /// Messages are late, lost and doubled more often than not.
+    /// Whether messages are frequently delayed, lost and duplicated.
     rough: bool,
 }
 
@@ -56,65 +56,65 @@ pub(super) struct Running {
 }
 
 impl Network {
-    pub(super) fn new(chance: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
-        Self { ways: Arc::default(), chance, clock }
+    pub(super) fn new(rng: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
+        Self { links: Arc::default(), rng, clock }
     }
 
-    fn ways(&self) -> MutexGuard<'_, Ways> {
-        self.ways.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, NetworkState> {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn listen(&self, addr: &str, running: Running) {
-        self.ways().running.insert(addr.to_owned(), running);
+        self.lock_state().running.insert(addr.to_owned(), running);
     }
 
-    /// Who answers at an address now.
+    /// The manager currently running at an address.
     pub(super) fn running(&self, addr: &str) -> Option<Running> {
-        self.ways().running.get(addr).filter(|running| !running.power.is_cancelled()).cloned()
+        self.lock_state().running.get(addr).filter(|running| !running.power.is_cancelled()).cloned()
     }
 
     /// A manager that leads and can exchange messages with the node at `addr`.
     pub(super) fn leader_for(&self, addr: &str) -> Option<Running> {
-        let ways = self.ways();
-        let is_cut = |from: &str, to: &str| ways.cut.contains(&(from.to_owned(), to.to_owned()));
-        let reached = ways.running.iter().filter(|(other, _)| !is_cut(addr, other) && !is_cut(other, addr));
+        let links = self.lock_state();
+        let is_cut = |from: &str, to: &str| links.cut.contains(&(from.to_owned(), to.to_owned()));
+        let reached = links.running.iter().filter(|(other, _)| !is_cut(addr, other) && !is_cut(other, addr));
         let leaders = reached.map(|(_, it)| it).filter(|it| !it.power.is_cancelled() && it.manager.raft().is_leader());
         leaders.max_by_key(|it| it.manager.raft().leadership().borrow().term).cloned()
     }
 
     pub(super) fn cut(&self, from: &str, to: &str) {
-        self.ways().cut.insert((from.to_owned(), to.to_owned()));
+        self.lock_state().cut.insert((from.to_owned(), to.to_owned()));
     }
 
     #[cfg(test)]
     pub(super) fn close(&self, from: &str, to: &str) {
-        self.ways().closed.insert((from.to_owned(), to.to_owned()));
+        self.lock_state().closed.insert((from.to_owned(), to.to_owned()));
     }
 
     pub(super) fn set_rough(&self, rough: bool) {
-        self.ways().rough = rough;
+        self.lock_state().rough = rough;
     }
 
-    /// Everything gets through again.
+    /// Clears all network faults.
     pub(super) fn heal(&self) {
-        let mut ways = self.ways();
-        ways.cut.clear();
-        ways.closed.clear();
-        ways.rough = false;
+        let mut links = self.lock_state();
+        links.cut.clear();
+        links.closed.clear();
+        links.rough = false;
     }
 
     /// A manager's connection to another.
     pub(super) fn channel(&self, from: &Caller, power: &CancellationToken, to: &str) -> Result<Channel, WireError> {
-        let way = Way { network: self.clone(), from: from.clone(), to: to.to_owned(), power: power.clone() };
+        let link = Way { network: self.clone(), from: from.clone(), to: to.to_owned(), power: power.clone() };
         let connector = tower::service_fn(move |_: Uri| {
-            let way = way.clone();
-            async move { way.connect().await.map(TokioIo::new) }
+            let link = link.clone();
+            async move { link.connect().await.map(TokioIo::new) }
         });
         Ok(Endpoint::from_static("http://manager").connect_with_connector_lazy(connector))
     }
 }
 
-/// From a manager that runs to an address.
+/// A link from a running manager to an address.
 #[derive(Clone)]
 struct Way {
     network: Network,
@@ -124,11 +124,11 @@ struct Way {
 }
 
 impl Way {
-    fn is_cut(&self, back: bool) -> bool {
+    fn is_cut(&self, is_response: bool) -> bool {
         let from = self.from.addr.map(|addr| addr.to_string()).unwrap_or_default();
-        let ends = if back { (self.to.clone(), from) } else { (from, self.to.clone()) };
-        let ways = self.network.ways();
-        ways.cut.contains(&ends) || (!back && ways.closed.contains(&ends))
+        let ends = if is_response { (self.to.clone(), from) } else { (from, self.to.clone()) };
+        let links = self.network.lock_state();
+        links.cut.contains(&ends) || (!is_response && links.closed.contains(&ends))
     }
 
     async fn connect(self) -> io::Result<DuplexStream> {
@@ -143,36 +143,36 @@ impl Way {
             self.pass(Duration::from_millis(1)).await;
             return Err(io::ErrorKind::ConnectionRefused.into());
         };
-        let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        let (tasks, gone, own) = (target.tasks.clone(), target.power.clone(), self.power.clone());
+        let (client_end, server_end) = tokio::io::duplex(PIPE_BYTES);
+        let (tasks, target_power, source_power) = (target.tasks.clone(), target.power.clone(), self.power.clone());
         let service = service_fn(move |request| {
-            let (way, target) = (self.clone(), target.clone());
-            async move { way.exchange(&target, request).await }
+            let (link, target) = (self.clone(), target.clone());
+            async move { link.exchange(&target, request).await }
         });
         tasks.spawn(async move {
-            let serving = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(far), service);
-            // Not cancel safe, nor meant to be: who has no power breaks its connections.
+            let serving = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(server_end), service);
+            // Deliberately not cancel safe: a power loss at either end breaks the connection.
             tokio::select! {
                 biased;
-                () = gone.cancelled() => {}
-                () = own.cancelled() => {}
+                () = target_power.cancelled() => {}
+                () = source_power.cancelled() => {}
                 _ = serving => {}
             }
         });
-        Ok(near)
+        Ok(client_end)
     }
 
     async fn pass(&self, time: Duration) {
         self.network.clock.sleep(time).await;
     }
 
-    /// Takes as long as a message does; fails once the connection would be taken for dead.
-    async fn travel(&self, back: bool) -> io::Result<()> {
-        let (rough, chance) = (self.network.ways().rough, self.network.chance.as_ref());
-        let is_lost = chance.number() % 1000 < if rough { 50 } else { 1 };
-        let is_late = chance.number() % 100 < if rough { 30 } else { 2 };
-        self.pass(Duration::from_micros(chance.number() % if is_late { 800_000 } else { 3000 })).await;
-        if is_lost || self.is_cut(back) {
+    /// Simulates a message's latency. A lost message fails once the connection would time out.
+    async fn travel(&self, is_response: bool) -> io::Result<()> {
+        let (rough, rng) = (self.network.lock_state().rough, self.network.rng.as_ref());
+        let is_lost = rng.number() % 1000 < if rough { 50 } else { 1 };
+        let is_late = rng.number() % 100 < if rough { 30 } else { 2 };
+        self.pass(Duration::from_micros(rng.number() % if is_late { 800_000 } else { 3000 })).await;
+        if is_lost || self.is_cut(is_response) {
             self.pass(Timing::default().keepalive_interval() + Timing::default().keepalive_timeout()).await;
             return Err(io::ErrorKind::ConnectionReset.into());
         }
@@ -182,43 +182,43 @@ impl Way {
     async fn exchange(self, target: &Running, request: Request<Incoming>) -> io::Result<Response<Body>> {
         let (head, body) = request.into_parts();
         let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-        if self.network.chance.number() % 100 < if self.network.ways().rough { 20 } else { 2 } {
-            let (way, target, head, body) = (self.clone(), target.clone(), head.clone(), body.clone());
+        if self.network.rng.number() % 100 < if self.network.lock_state().rough { 20 } else { 2 } {
+            let (link, target, head, body) = (self.clone(), target.clone(), head.clone(), body.clone());
             target.tasks.clone().spawn(async move {
-                // Sent again by somebody who does not know that it arrived: a good deal later, sometimes.
-                way.pass(Duration::from_millis(way.network.chance.number() % 3000)).await;
-                if way.travel(false).await.is_ok() {
-                    drop(way.hand(&target, head, body).await);
+                // Simulate a duplicate from a sender that does not know that the request arrived, sometimes much later.
+                link.pass(Duration::from_millis(link.network.rng.number() % 3000)).await;
+                if link.travel(false).await.is_ok() {
+                    drop(link.hand(&target, head, body).await);
                 }
             });
         }
         self.travel(false).await?;
-        let answer = self.hand(target, head, body).await;
-        let answer = answer.map_err(|_| io::Error::from(io::ErrorKind::ConnectionReset))?;
+        let response = self.hand(target, head, body).await;
+        let response = response.map_err(|_| io::Error::from(io::ErrorKind::ConnectionReset))?;
         self.travel(true).await?;
-        Ok(answer)
+        Ok(response)
     }
 
-    /// The target works on it to the end, though nobody may wait for the answer any more.
+    /// The target handles the request to completion, even if the caller no longer waits for the response.
     fn hand(&self, target: &Running, head: request::Parts, body: Bytes) -> oneshot::Receiver<Response<Body>> {
         let (sender, receiver) = oneshot::channel();
         let (target, from) = (target.clone(), self.from.clone());
         target.tasks.clone().spawn(async move {
             let request = Request::from_parts(head, Body::new(Full::new(body)));
-            let answering = async {
+            let handling = async {
                 let (head, body) = target.manager.handle_request(request, from).await.into_parts();
                 let body = body.collect().await.ok()?;
                 Some(Response::from_parts(head, Body::new(body)))
             };
-            // Not cancel safe, nor meant to be: it has no power any more.
-            let answer = tokio::select! {
+            // Deliberately not cancel safe: the target has lost power.
+            let response = tokio::select! {
                 biased;
                 () = target.power.cancelled() => None,
-                answer = answering => answer,
+                response = handling => response,
             };
-            if let Some(answer) = answer {
-                // Nobody may wait for it.
-                let _ = sender.send(answer);
+            if let Some(response) = response {
+                // The caller may have stopped waiting.
+                let _ = sender.send(response);
             }
         });
         receiver

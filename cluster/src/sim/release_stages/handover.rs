@@ -102,7 +102,7 @@ fn a_pruned_service_keeps_its_route_if_its_successor_crashes() {
 }
 
 #[test]
-fn a_job_does_not_wait_for_ever_beside_a_pruned_service() {
+fn release_removes_pruned_service_after_timeout_while_job_runs() {
     let mut site = Site::with(&[("old", one("v1"))]);
     site.start(&shop("endless", one("v2"))).unwrap();
     site.ticks(60);

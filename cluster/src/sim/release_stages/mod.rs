@@ -56,9 +56,9 @@ impl Site {
     /// The images m1 and m2 complete, "bad" fails, and "missing" cannot be pulled.
     fn new() -> Self {
         let mut world = World::at_level(2, 0, LEVEL);
-        let fates =
+        let behaviours =
             [("m1", Fate::Completes), ("m2", Fate::Completes), ("bad", Fate::Fails), ("missing", Fate::IsRejected)];
-        fates.into_iter().for_each(|(image, fate)| world.set_fate(image, fate));
+        behaviours.into_iter().for_each(|(image, behaviour)| world.set_fate(image, behaviour));
         world.ticks(2);
         let options = ReleaseOptions { progress_timeout_ns: 20 * SECOND, ..ReleaseOptions::default() };
         Self { driver: world.control.release_driver(), world, options, resources: Vec::new() }

@@ -25,8 +25,8 @@ fn assert_protected(mut site: Site, reason: &str) {
         let config = RemoveBlobRequest { kind: BlobKind::Config.into(), r#ref: "conf".into() };
         let network = RemoveNetworkRequest { r#ref: "extra".into() };
         [
-            world.asked(|control| Control::remove_blob(control, Request::new(config)).now_or_never()),
-            world.asked(|control| Control::remove_network(control, Request::new(network)).now_or_never()),
+            world.call_control(|control| Control::remove_blob(control, Request::new(config)).now_or_never()),
+            world.call_control(|control| Control::remove_network(control, Request::new(network)).now_or_never()),
         ]
     };
     for error in remove(&mut site.world).map(Result::unwrap_err) {

@@ -52,7 +52,7 @@ fn a_failed_job_withholds_indirect_dependents_and_cron_services_only() {
 }
 
 #[test]
-fn a_job_that_is_scaled_to_0_fails_the_release_unless_the_file_says_so() {
+fn job_scaled_to_0_fails_release_unless_stack_file_specifies_0() {
     let empty = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 0 });
     // A second deploy leaves the running job unchanged.
     for deploys in 1..=2 {

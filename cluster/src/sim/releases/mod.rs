@@ -60,10 +60,10 @@ fn a_failure_at_any_stage_fails_the_release_and_an_atomic_one_returns() {
     {
         // A release does not wait for a scheduled run.
         let stages = SERVICES.into_iter().filter(|name| *name != "report");
-        for (seed, (name, fate)) in (0..).zip(stages.zip(FAILURES.into_iter().cycle())) {
+        for (seed, (name, behaviour)) in (0..).zip(stages.zip(FAILURES.into_iter().cycle())) {
             let mut scenario = Scenario::new(seed, LEVEL, method);
             let file = scenario.new_file(&SERVICES);
-            scenario.set_fate(&file[name], fate);
+            scenario.set_fate(&file[name], behaviour);
             scenario.deploy(file, method);
             assert_eq!(scenario.settle(), Some(result), "{name}");
         }

@@ -11,7 +11,7 @@ const DOWN_SECONDS_MAX: usize = 30;
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) files: Vec<File>,
-    pub(super) fates: BTreeMap<String, Fate>,
+    pub(super) behaviours: BTreeMap<String, Fate>,
     /// The images of jobs that have completed, and of services that have been healthy.
     proven: BTreeSet<String>,
     /// For each service that has been up, the seconds for which it has been down.
@@ -38,17 +38,17 @@ impl Oracle {
         }
         self.down_seconds.values_mut().for_each(|seconds| *seconds += 1);
         for image in running {
-            let (name, fate) = (service_of(&image), self.fates[&image]);
-            if fate == Fate::Runs {
+            let (name, behaviour) = (service_of(&image), self.behaviours[&image]);
+            if behaviour == Fate::Runs {
                 self.down_seconds.insert(name.to_owned(), 0);
             }
             // A job ends within the second in which it is seen. A service is healthy until it crashes.
-            if fate == good_fate(name) || fate == Fate::Fails && !is_job(name) {
+            if behaviour == good_fate(name) || behaviour == Fate::Fails && !is_job(name) {
                 self.proven.insert(image);
             }
         }
         let file = self.files.last().unwrap();
-        let bad = file.iter().filter(|(name, image)| self.fates[*image] != good_fate(name) && self.may_run(image));
+        let bad = file.iter().filter(|(name, image)| self.behaviours[*image] != good_fate(name) && self.may_run(image));
         self.broken.extend(Vec::from_iter(bad.map(|(name, _)| name.to_string())));
         self.down_seconds.retain(|name, _| !self.broken.contains(name));
         for (name, seconds) in &self.down_seconds {

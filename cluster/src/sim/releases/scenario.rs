@@ -76,9 +76,9 @@ impl Scenario {
         self.log.push(format!("{} s: {event}", self.world.now_ns() / SECOND));
     }
 
-    pub(super) fn set_fate(&mut self, image: &str, fate: Fate) {
-        self.world.set_fate(image, fate);
-        self.oracle.fates.insert(image.to_owned(), fate);
+    pub(super) fn set_fate(&mut self, image: &str, behaviour: Fate) {
+        self.world.set_fate(image, behaviour);
+        self.oracle.behaviours.insert(image.to_owned(), behaviour);
     }
 
     /// The last good file with new, good images for these services.
@@ -146,7 +146,7 @@ impl Scenario {
     }
 
     pub(super) fn deploy(&mut self, file: File, method: Method) {
-        let images = Vec::from_iter(file.values().map(|image| format!("{image} {:?}", self.oracle.fates[image])));
+        let images = Vec::from_iter(file.values().map(|image| format!("{image} {:?}", self.oracle.behaviours[image])));
         self.note(&format!("{method:?} of {}", images.join(", ")));
         let options = ReleaseOptions {
             atomic: method == Method::AtomicRelease,
@@ -163,7 +163,9 @@ impl Scenario {
             }
         }
         if method != Method::Updates {
-            self.world.asked(|it| ReleaseControl::start_release(it, Request::new(request)).now_or_never()).unwrap();
+            self.world
+                .call_control(|it| ReleaseControl::start_release(it, Request::new(request)).now_or_never())
+                .unwrap();
         }
         self.oracle.add_file(file.clone());
         self.oracle.note_fault();
@@ -177,7 +179,7 @@ impl Scenario {
             Change::RemoveService(request) => Control::remove_service(control, Request::new(request)).await.map(drop),
             other => unreachable!("{other:?}"),
         };
-        self.world.asked(|control| call(control).now_or_never()).unwrap();
+        self.world.call_control(|control| call(control).now_or_never()).unwrap();
     }
 
     pub(super) fn inject_fault(&mut self) {

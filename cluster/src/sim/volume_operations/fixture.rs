@@ -233,7 +233,7 @@ impl Site {
         self.sent.iter().filter(|step| step.action() == action).collect()
     }
 
-    /// The backups that nodes were told to make.
+    /// The backup operations that the leader sent to nodes.
     pub(super) fn backups(&self) -> Vec<&VolumeOperation> {
         self.steps(VolumeAction::BackUp).into_iter().flat_map(|step| &step.operation).collect()
     }

@@ -176,7 +176,7 @@ fn a_swarm_that_is_restored_twice_decides_twice() {
 }
 
 #[test]
-fn a_replica_gets_the_snapshots_that_release_0_2_made_of_its_slot() {
+fn restore_selects_legacy_snapshots_of_the_replicas_slot() {
     let mut site = Site::new(database(2, &["data"]));
     let mut second = legacy_entry("a2", "data", 1);
     second.tags[2] = "series=slot-2".into();

@@ -1,4 +1,4 @@
-//! Simulation tests of what is backed up, when, and what is reported about it.
+//! Simulation tests of backup schedules: their volumes, timing and status reports.
 
 use super::fixture::*;
 use crate::api::VolumeOperationKind::Move;

@@ -37,12 +37,12 @@ impl Operator {
 
     fn pick_copy(&mut self) -> Outcome<VolumeCopy> {
         let copies = self.copies_in_use();
-        self.dice.pick(copies)
+        self.choices.pick(copies)
     }
 
     pub(super) fn pick_policy(&mut self) -> BackupPolicy {
-        let (last, daily) = [(1, 0), (1, 0), (2, 0), (0, 2)][self.dice.below(4)];
-        let consistency = if self.dice.one_in(6) { BackupConsistency::Stop } else { BackupConsistency::Pause };
+        let (last, daily) = [(1, 0), (1, 0), (2, 0), (0, 2)][self.choices.below(4)];
+        let consistency = if self.choices.one_in(6) { BackupConsistency::Stop } else { BackupConsistency::Pause };
         let keep = Some(BackupRetention { last, daily, ..BackupRetention::default() });
         BackupPolicy { target: TARGET.into(), consistency: consistency.into(), keep, ..BackupPolicy::default() }
     }
@@ -63,15 +63,15 @@ impl Operator {
     }
 
     pub(super) fn move_volume(&mut self) -> Outcome {
-        let (copy, replace) = (self.pick_copy()?, self.dice.one_in(3));
-        let to = self.dice.pick(self.swarm.nodes_up().into_iter().filter(|node| *node != copy.node_id))?;
+        let (copy, replace) = (self.pick_copy()?, self.choices.one_in(3));
+        let to = self.choices.pick(self.swarm.nodes_up().into_iter().filter(|node| *node != copy.node_id))?;
         self.oracle.note(format!("{} from {} to {to}, replace: {replace}", copy.name, copy.hostname));
         self.run_operation(StartOperationRequest { to, replace, ..request(VolumeOperationKind::Move, &copy) })
     }
 
     pub(super) fn back_up(&mut self) -> Outcome {
         let (copy, backup) = (self.pick_copy()?, Some(self.pick_policy()));
-        if self.dice.one_in(8) && self.swarm.is_up(&copy.node_id) {
+        if self.choices.one_in(8) && self.swarm.is_up(&copy.node_id) {
             self.swarm.host(&copy.node_id).interrupts_backup = true;
         }
         self.run_operation(StartOperationRequest { backup, ..request(VolumeOperationKind::Backup, &copy) })
@@ -92,13 +92,14 @@ impl Operator {
     /// The operator may take any snapshot on purpose, also that of another service or swarm.
     pub(super) fn restore_by_id(&mut self) -> Outcome {
         let (copy, snapshots) = (self.pick_copy()?, self.swarm.repository.snapshots().clone());
-        let saved = self.dice.pick(snapshots.into_iter().filter(|saved| saved.source.volume == copy.name))?;
+        let saved = self.choices.pick(snapshots.into_iter().filter(|saved| saved.source.volume == copy.name))?;
         self.restore(&copy, Some(saved.entry.id))
     }
 
     /// Restores in place, or on another node if that of the copy is down.
     pub(super) fn restore(&mut self, copy: &VolumeCopy, id: Option<String>) -> Outcome {
-        let to = if self.swarm.is_up(&copy.node_id) { String::new() } else { self.dice.pick(self.swarm.nodes_up())? };
+        let to =
+            if self.swarm.is_up(&copy.node_id) { String::new() } else { self.choices.pick(self.swarm.nodes_up())? };
         self.oracle
             .note(format!("restore {} of {:?} from {} to {to:?} at {id:?}", copy.name, copy.slots, copy.hostname));
         let at = match (id.clone(), self.swarm.release) {
@@ -147,8 +148,8 @@ impl Operator {
     /// A recent snapshot loses a pack, or vanishes. Release 0.2.0 has no check, and refuses it.
     pub(super) fn damage_and_check(&mut self) -> Outcome {
         let repository = self.swarm.repository.clone();
-        let victim = self.dice.pick(repository.snapshots().iter().rev().take(4))?.clone();
-        let vanishes = self.dice.one_in(3);
+        let victim = self.choices.pick(repository.snapshots().iter().rev().take(4))?.clone();
+        let vanishes = self.choices.one_in(3);
         self.oracle.note(format!("{}, vanishes: {vanishes}", victim.entry.id));
         repository.damage(&victim);
         if vanishes {

@@ -14,10 +14,10 @@ use crate::sim::lineage::swarm::{DAY, Swarm};
 impl Operator {
     /// Sometimes the next step follows before the leader has reacted.
     fn power_off_node(&mut self) -> Outcome<String> {
-        let node = self.dice.pick(self.swarm.nodes_up())?;
+        let node = self.choices.pick(self.swarm.nodes_up())?;
         self.oracle.note(format!("{node} goes down"));
         self.swarm.power_off(&node);
-        if self.dice.one_in(2) {
+        if self.choices.one_in(2) {
             self.settle();
         }
         Ok(node)
@@ -36,7 +36,7 @@ impl Operator {
     pub(super) fn lose_node(&mut self) -> Outcome {
         let node = self.power_off_node()?;
         self.swarm.replace_disk(&mut self.oracle, &node, Disk::new());
-        if self.dice.one_in(2) {
+        if self.choices.one_in(2) {
             self.swarm.world.heal(&node);
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl Operator {
 
     pub(super) fn revert_node(&mut self) -> Outcome {
         let node = self.power_off_node()?;
-        let image = self.dice.pick(self.swarm.hosts[&node].images.iter().rev().take(8))?.clone();
+        let image = self.choices.pick(self.swarm.hosts[&node].images.iter().rev().take(8))?.clone();
         self.swarm.replace_disk(&mut self.oracle, &node, image);
         self.swarm.world.heal(&node);
         Ok(())
@@ -60,7 +60,7 @@ impl Operator {
         let mut outcome = Err("nothing to prune".to_owned());
         for node in self.swarm.nodes_up() {
             let mut disk = self.swarm.hosts[&node].disk.clone();
-            disk.retain(|name, volume| !volume.kept_for.is_empty() || self.swarm.is_mounted(&node, name));
+            disk.retain(|name, volume| !volume.keep_reason.is_empty() || self.swarm.is_mounted(&node, name));
             if disk.len() < self.swarm.hosts[&node].disk.len() {
                 outcome = Ok(());
             }
@@ -77,7 +77,7 @@ impl Operator {
         let commands = view.tasks().values().filter(|task| task.is_desired_to_run()).filter_map(|task| {
             task.status.err.split_once("`skep volume accept-loss ")?.1.split_once('`')?.0.split_once(" --from ")
         });
-        let (volume, from) = self.dice.pick(commands)?;
+        let (volume, from) = self.choices.pick(commands)?;
         self.oracle.note(format!("{volume} on {from}"));
         let request = Request::new(AcceptLossRequest { volume: volume.into(), from: from.into() });
         self.swarm.call(async |control| BackupControl::accept_loss(control, request).await)?;
@@ -87,9 +87,9 @@ impl Operator {
     }
 
     pub(super) fn step_clock(&mut self) -> Outcome {
-        let days = self.dice.pick([-30, -2, 2, 30])?;
-        if self.dice.one_in(2) {
-            let node = self.dice.pick(self.swarm.nodes_up())?;
+        let days = self.choices.pick([-30, -2, 2, 30])?;
+        if self.choices.one_in(2) {
+            let node = self.choices.pick(self.swarm.nodes_up())?;
             self.oracle.note(format!("{node}: {days} days"));
             self.swarm.host(&node).clock_offset_ns += days * DAY;
             return Ok(());
@@ -105,14 +105,14 @@ impl Operator {
     /// A staging swarm, or one that is rebuilt, from the same stack file.
     pub(super) fn start_second_swarm(&mut self) -> Outcome {
         let (services, first) = (self.services(), &self.swarm);
-        let second = Swarm::new(self.performed, first.release, first.repository.clone(), first.world.chance.clone());
+        let second = Swarm::new(self.performed, first.release, first.repository.clone(), first.world.rng.clone());
         self.other = Some(std::mem::replace(&mut self.swarm, second));
         services.into_iter().try_for_each(|service| self.deploy(service.spec))
     }
 
     /// The original keeps running beside a drill.
     pub(super) fn restore_swarm(&mut self, is_drill: bool) -> Outcome {
-        let (state, slots) = self.dice.pick(self.swarm.states.iter().rev().take(3))?;
+        let (state, slots) = self.choices.pick(self.swarm.states.iter().rev().take(3))?;
         self.oracle.restore_swarm(self.performed, self.swarm.index, slots);
         let restored = self.swarm.restored(self.performed, state);
         let original = std::mem::replace(&mut self.swarm, restored);
@@ -126,7 +126,7 @@ impl Operator {
                 self.oracle.note(format!("not restored: {error}"));
             }
         }
-        if self.dice.one_in(2) {
+        if self.choices.one_in(2) {
             self.swarm.world.pass(DAY);
             self.settle();
         }

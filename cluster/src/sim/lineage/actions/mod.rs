@@ -47,9 +47,9 @@ pub(super) const ACTIONS: [Kind; 23] = [
 
 /// The choices of one action. They do not depend on the other actions, so a run can be repeated without some of those.
 #[derive(Clone, Copy)]
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (self.0 >> 33) as usize % limit
@@ -69,7 +69,7 @@ impl Dice {
 #[derive(Clone, Copy)]
 pub(super) struct Action {
     kind: Kind,
-    dice: Dice,
+    choices: SeededRng,
 }
 
 impl Action {
@@ -78,7 +78,7 @@ impl Action {
         let source = World::new(0, seed);
         let weighted = ACTIONS.into_iter().flat_map(|kind| std::iter::repeat_n(kind, kind.1)).collect_vec();
         let kind = |index| weighted[if index < 2 { 0 } else { source.below(weighted.len()) }];
-        (0..count).map(|index| Self { kind: kind(index), dice: Dice(source.chance.number()) }).collect()
+        (0..count).map(|index| Self { kind: kind(index), choices: SeededRng(source.rng.number()) }).collect()
     }
 }
 
@@ -89,21 +89,21 @@ pub(super) struct Operator {
     swarm: Swarm,
     /// Another one that uses the same repository.
     other: Option<Swarm>,
-    dice: Dice,
+    choices: SeededRng,
 }
 
 impl Operator {
     pub(super) fn new(release: Release) -> Self {
-        let swarm = Swarm::new(0, release, Arc::default(), World::new(0, 0).chance);
-        Self { oracle: Oracle::default(), performed: 0, swarm, other: None, dice: Dice(0) }
+        let swarm = Swarm::new(0, release, Arc::default(), World::new(0, 0).rng);
+        Self { oracle: Oracle::default(), performed: 0, swarm, other: None, choices: SeededRng(0) }
     }
 
-    pub(super) fn perform(&mut self, Action { kind: (name, _, perform), dice }: Action) {
-        (self.dice, self.performed) = (dice, self.performed + 1);
-        if self.dice.one_in(3) {
+    pub(super) fn perform(&mut self, Action { kind: (name, _, perform), choices }: Action) {
+        (self.choices, self.performed) = (choices, self.performed + 1);
+        if self.choices.one_in(3) {
             self.switch_swarms();
         }
-        if self.dice.one_in(10) {
+        if self.choices.one_in(10) {
             self.swarm.change_leader();
         }
         self.oracle.log.push(format!("{:3}. swarm {}: {name}", self.performed, self.swarm.index));

@@ -47,15 +47,15 @@ impl Operator {
         let specs =
             self.services().into_iter().map(|service| service.spec).chain(self.swarm.removed.clone()).collect_vec();
         let is_free = |letter: &char| specs.iter().all(|spec| !spec.annotations.name.starts_with(*letter));
-        let mut spec = stateful(self.dice.pick([1, 1, 2])?);
+        let mut spec = stateful(self.choices.pick([1, 1, 2])?);
         spec.annotations.name = APPLICATIONS.into_iter().find(is_free).ok_or("enough services")?.to_string();
-        spec.volume_affinity = !self.dice.one_in(6);
-        if spec.volume_affinity && !self.dice.one_in(4) {
+        spec.volume_affinity = !self.choices.one_in(6);
+        if spec.volume_affinity && !self.choices.one_in(4) {
             spec.backups.push(BackupPolicy { schedule: "0 1 * * *".into(), ..self.pick_policy() });
         }
-        set_mounts(&mut spec, self.dice.pick(MOUNTS)?);
+        set_mounts(&mut spec, self.choices.pick(MOUNTS)?);
         // Without this, a service takes the only existing volume of its name, and shares it.
-        if !self.dice.one_in(4) {
+        if !self.choices.one_in(4) {
             let copies = self.swarm.world.view.copies_of_volume(&spec.task.container.mounts[0].source);
             spec.task.placement.constraints =
                 copies.take(1).map(|copy| format!("node.hostname!={}", copy.hostname)).collect();
@@ -68,7 +68,7 @@ impl Operator {
         self.remove()?;
         let mut spec = self.swarm.removed.pop().unwrap();
         spec.annotations.name = format!("{:.1}{}", spec.annotations.name, self.performed);
-        if self.dice.one_in(2) {
+        if self.choices.one_in(2) {
             self.oracle.note("a pause".to_owned());
             self.settle();
         }
@@ -76,7 +76,7 @@ impl Operator {
     }
 
     pub(super) fn remove(&mut self) -> Outcome {
-        let service = self.dice.pick(self.services())?;
+        let service = self.choices.pick(self.services())?;
         self.oracle.note(format!("remove {}", service.name()));
         self.swarm.world.remove_service(&service.id).map_err(|status| status.to_string())?;
         self.swarm.removed.push(service.spec);
@@ -84,25 +84,25 @@ impl Operator {
     }
 
     pub(super) fn redeploy(&mut self) -> Outcome {
-        let index = self.dice.pick(0..self.swarm.removed.len())?;
+        let index = self.choices.pick(0..self.swarm.removed.len())?;
         let spec = self.swarm.removed.remove(index);
         self.deploy(spec)
     }
 
     fn change_service(&mut self, description: String, change: impl Fn(&mut ServiceSpec)) -> Outcome {
-        let service = self.dice.pick(self.services())?;
+        let service = self.choices.pick(self.services())?;
         self.oracle.note(format!("{}: {description}", service.name()));
         self.swarm.world.update_service(&service.id, change).map_err(|status| status.to_string())
     }
 
     pub(super) fn scale(&mut self) -> Outcome {
-        let replicas = self.dice.pick([0, 1, 1, 2, 2, 3])?;
+        let replicas = self.choices.pick([0, 1, 1, 2, 2, 3])?;
         self.change_service(format!("{replicas} replicas"), scale(replicas))
     }
 
     pub(super) fn update(&mut self) -> Outcome {
         let (image, order) =
-            (format!("db:{}", self.performed), self.dice.pick([UpdateOrder::StopFirst, UpdateOrder::StartFirst])?);
+            (format!("db:{}", self.performed), self.choices.pick([UpdateOrder::StopFirst, UpdateOrder::StartFirst])?);
         self.change_service(format!("{order:?}, without constraints"), |spec| {
             spec.task.container.image.clone_from(&image);
             spec.task.placement.constraints.clear();
@@ -112,12 +112,13 @@ impl Operator {
     }
 
     pub(super) fn change_mounts(&mut self) -> Outcome {
-        let names = self.dice.pick(MOUNTS)?;
+        let names = self.choices.pick(MOUNTS)?;
         self.change_service(format!("{names:?}"), |spec| set_mounts(spec, names))
     }
 
     pub(super) fn roll_back(&mut self) -> Outcome {
-        let service = self.dice.pick(self.services().into_iter().filter(|service| service.previous_spec.is_some()))?;
+        let service =
+            self.choices.pick(self.services().into_iter().filter(|service| service.previous_spec.is_some()))?;
         self.oracle.note(service.name().to_owned());
         self.swarm.world.roll_back_service(&service.id).map_err(|status| status.to_string())
     }
